@@ -2,7 +2,7 @@
 //!
 //! [`main`] dispatches to `commands`. The daemon is `commands::run`, which starts the `reconciler`. Its steps do the work:
 //! `share` mounts the share, `local_files` writes node-info.json, `registry` registers the node, and `engine` has
-//! `servers::supervisor` run the server. `health` serves the result. `docs/ARCHITECTURE.md` is the map of the rest.
+//! `forest_host::supervisor` run the server. `health` serves the result. `docs/ARCHITECTURE.md` is the map of the rest.
 #![expect(
     unreachable_pub,
     missing_docs,

@@ -7,14 +7,12 @@ use std::io::{IsTerminal, StderrLock};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
+use forest_host::supervisor::CHILD_OUTPUT_TARGET;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 use self::journal::JournalLayer;
-
-/// The target of the events that forward a line of a child's log. Their only field is `child`.
-pub const CHILD_OUTPUT_TARGET: &str = "engine";
 
 /// The size above which the log file of a local node is rotated.
 const MAX_LOG_FILE_BYTES: u64 = 8 << 20;

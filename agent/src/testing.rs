@@ -36,21 +36,7 @@ pub mod node {
     pub use crate::node::nats_checks::{check_jetstream, check_server};
     pub use crate::node::{EngineProbeResult, HealthCheckMeasurement};
 }
-pub mod share {
-    pub use crate::host::share::HostResolver;
-    pub use crate::host::share::ShareDir;
-    pub use crate::host::share::{KernelMounter, MountSyscalls};
-    pub use crate::host::share::{ShareMountStep, ShareProbeResult, ShareTimeouts};
-}
-pub mod supervisor {
-    pub use crate::servers::supervisor::{
-        ChildCommand, ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus,
-        ChildProcessSupervisorHandle, SpawnErrorKind, SupervisorFactory, SupervisorLimits,
-    };
-}
 
 pub mod config {
-    pub use crate::config::{
-        AgentSettings, ConfigError, FirewallAllowedSources, NodeAddressSetting, ShareSettings,
-    };
+    pub use crate::config::{AgentSettings, ConfigError, FirewallAllowedSources, NodeAddressSetting};
 }

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use forest_agent::testing::supervisor::ChildCommand;
 use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::wait::Poller;
+use forest_host::supervisor::ChildCommand;
 use rustix::process::{Pid, Signal};
 
 /// Timeout for waiting on a child process to exit. Only a hang reaches it.

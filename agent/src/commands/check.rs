@@ -14,6 +14,7 @@ use forest_core::health::{
 };
 use forest_core::output::{CheckOutput, DryRunStepName, DryRunStepOutcome, DryRunStepPrediction};
 use forest_core::server_config::ConfiguredServer;
+use forest_host::supervisor::ChildCommand;
 
 use super::output::{print_json, print_sanitized, should_use_colour, styled_table};
 use super::{CommandResult, ProcessEnv, block_on, daemon_report, preflight};
@@ -27,7 +28,6 @@ use crate::servers::engine::nats_config::{NatsServerConfigInputs, NatsServerRole
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, config_files, nats_server};
-use crate::servers::supervisor::ChildCommand;
 
 /// Returns the prediction for the step `name`, given the result of its check.
 fn prediction(

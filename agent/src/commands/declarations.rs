@@ -12,6 +12,7 @@ use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
 use forest_core::server_config::ResolvedServerOptions;
 use forest_core::spec::{ForestSpec, ServerOptions};
 use forest_core::streams::declared::{DeclarationPlan, DeclarationRefusal};
+use forest_host::engine_dir::EngineOwnedDir;
 use forest_jetstream::declared::{self, DeclaredStreams, RehearsalClients};
 use futures::TryFutureExt as _;
 use jiff::SignedDuration;
@@ -23,7 +24,6 @@ use super::{AgentCliCommandError, block_on, connect};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
 use crate::data::backup::temp_server::{TempNatsServer, TempServerOptions};
-use crate::host::engine_dir::EngineOwnedDir;
 use crate::servers::engine::EngineProperties;
 
 pub(super) fn plan(

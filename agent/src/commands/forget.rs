@@ -23,6 +23,7 @@ use forest_core::rpc::Forget;
 use forest_core::streams::{
     CopyProgress, DataAvailability, InventoryStream, ServerOperation, StreamInventory, format_name_list,
 };
+use forest_host::atomic_file::create_trusted_dir;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions, format_causes,
@@ -36,7 +37,6 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, daemon_re
 use crate::agent_client::{self, AgentClusterObserver};
 use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
-use crate::host::atomic_file::create_trusted_dir;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
 use crate::reconciler::steps::{NodeRegistrar, SecretsStore};

@@ -127,7 +127,7 @@ fn install(
     for (name, text) in units {
         let path = Path::new(UNIT_DIR).join(name);
         if std::fs::read_to_string(&path).ok().as_deref() != Some(text.as_str()) {
-            crate::host::atomic_file::write_atomic(&path, text.as_bytes(), 0o644)?;
+            forest_host::atomic_file::write_atomic(&path, text.as_bytes(), 0o644)?;
             outcome = SystemdInstallOutcome::Started;
         }
     }

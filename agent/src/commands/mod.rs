@@ -49,6 +49,7 @@ use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
 use forest_core::rpc::{AgentRequest, Promote};
+use forest_host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME};
 use forest_jetstream::client::NatsClient;
 use forest_shared_file::RegistryTimeouts;
 use serde::de::DeserializeOwned;
@@ -60,7 +61,6 @@ use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::config::{AgentSettings, ConfigError};
 use crate::control::{self, ControlRequest};
 use crate::fault::state_dir_fault;
-use crate::host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME};
 use crate::host::state_file::format;
 use crate::logging::LoggingEnvVars;
 use crate::reconciler::steps::{ReconcileStepDeps, RegistryCache};
@@ -107,7 +107,7 @@ impl ProcessEnv {
             },
             no_colour: std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()),
             is_under_sudo: std::env::var_os("SUDO_USER").is_some(),
-            child_env: crate::servers::supervisor::inherited_env(std::env::vars_os()),
+            child_env: forest_host::supervisor::inherited_env(std::env::vars_os()),
             engine_user: std::env::var("FOREST_AGENT_ENGINE_USER").ok().filter(|user| !user.is_empty()),
             share_socket: std::env::var_os("FOREST_AGENT_SHARE_SOCKET").map(PathBuf::from),
             registry_timeouts: RegistryTimeouts::default(),
@@ -345,9 +345,9 @@ impl From<Fault> for AgentCliCommandError {
     }
 }
 
-impl From<crate::host::atomic_file::FileError> for AgentCliCommandError {
+impl From<forest_host::atomic_file::FileError> for AgentCliCommandError {
     /// Converts an error on a file in `state_dir` or `runtime_dir`.
-    fn from(err: crate::host::atomic_file::FileError) -> Self {
+    fn from(err: forest_host::atomic_file::FileError) -> Self {
         state_dir_fault(format_chain(&err), &err.source).into()
     }
 }

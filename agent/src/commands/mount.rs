@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::share::{ShareMountStep, ShareSettings, mount_helper};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
-use crate::config::{AgentSettings, ShareSettings};
-use crate::host::share::{ShareMountStep, mount_helper};
+use crate::config::AgentSettings;
 use crate::logging;
 
 /// Idle time after which the helper process that mounts the share exits. An agent whose mount failed retries sooner

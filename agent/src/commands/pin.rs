@@ -8,13 +8,13 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_core::output::PinOutput;
 use forest_core::signed_document::OperatorPins;
+use forest_host::atomic_file;
 
 use super::output::{print, print_json};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
 use crate::cli::{CommonArgs, PinArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
-use crate::host::atomic_file;
 use crate::reconciler::steps;
 
 /// Maximum wait for another command that edits agent.yaml.

@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::atomic_file;
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file;
 use crate::host::state_file::{StateFileKind, format};
 use crate::membership::plan::ClusterJoinWaitReason;
 use crate::reconciler::steps::{ReconcileStepSyncStatus, ensure_dir_creatable};

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use forest_basics::fault::Fault;
 use forest_core::output::RegisterOutput;
 use forest_core::registry::{Registry, RegistryEntryAction, diff};
+use forest_host::atomic_file::create_trusted_dir;
 use forest_shared_file::{FileReadError, SharedFile};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -14,7 +15,6 @@ use super::output::print_output;
 use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::host::atomic_file::create_trusted_dir;
 use crate::reconciler::steps::{
     self, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore, SignedDocumentStore,
 };

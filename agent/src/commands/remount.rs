@@ -13,6 +13,8 @@ use forest_basics::secret::Secret;
 use forest_core::output::RemountOutput;
 use forest_core::registry::Registry;
 use forest_core::rpc::Remount;
+use forest_host::atomic_file;
+use forest_host::share::{ShareMountStep, ShareSettings};
 use forest_shared_file::SharedFile as _;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -20,10 +22,8 @@ use tokio::time::timeout;
 use super::output::{print_diagnostic, print_output};
 use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
 use crate::cli::CommonArgs;
-use crate::config::{AgentSettings, ShareSettings};
+use crate::config::AgentSettings;
 use crate::control::ControlRequest;
-use crate::host::atomic_file;
-use crate::host::share::ShareMountStep;
 
 /// Maximum number of bytes read from standard input.
 const MAX_INPUT_BYTES: u64 = 4 << 10;

@@ -14,6 +14,9 @@ use forest_basics::redact::Redactor;
 use forest_core::health::{AgentStep, NimsforestRole};
 use forest_core::output::{EventStatus, EventSubject};
 use forest_core::server_config::ConfiguredServer;
+use forest_host::atomic_file::{allow_traversal, create_trusted_dir};
+use forest_host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
+use forest_host::supervisor::{ChildLogFilter, PreStartHook, SupervisorFactory, SupervisorLimits};
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
@@ -25,9 +28,7 @@ use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
 use crate::fault::state_dir_fault;
 use crate::host::agent_binary;
-use crate::host::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::host::panics::{reload_after_panic, watch_panics};
-use crate::host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
 use crate::host::state_file::{StateFileKind, format};
 use crate::logging;
 use crate::membership::store_identity;
@@ -54,7 +55,6 @@ use crate::servers::engine::nimsforest::log_patterns;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, downgrade_guard, launch_options, staged_config};
 use crate::servers::log_filter::server_log_filter;
-use crate::servers::supervisor::{ChildLogFilter, PreStartHook, SupervisorFactory, SupervisorLimits};
 use crate::servers::witness;
 
 /// Maximum size of the pool for local disk I/O, of which about half is normally started. The rest keeps the supervisors
@@ -213,7 +213,7 @@ async fn serve(
     let full_disk_overrides = Arc::new(Notify::new());
     services.spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
-        process_id: crate::host::instance_id::process_instance_id(),
+        process_id: forest_host::instance_id::process_instance_id(),
         snapshots: outputs.snapshots.subscribe(),
         observed: outputs.observed.subscribe(),
         reconcile_requests: Arc::clone(&reconcile_requests),

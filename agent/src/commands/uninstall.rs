@@ -12,6 +12,9 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::output::UninstallOutput;
+use forest_host::engine_dir::{EngineOwnedDir, remove_path};
+use forest_host::share::ShareMountStep;
+use forest_host::supervisor::{SupervisorFactory, SupervisorLimits};
 use forest_shared_file::SingleInstanceLock;
 
 use super::install::{
@@ -23,13 +26,10 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ConfigError};
 use crate::firewall::tools::SystemFirewallTools;
-use crate::host::engine_dir::{EngineOwnedDir, remove_path};
-use crate::host::share::ShareMountStep;
 use crate::host::state_file::{StateFileKind, StateFileScope};
 use crate::membership::removal_marker::RemovalMarker;
 use crate::reconciler::steps::remove_firewall_rules;
 use crate::servers::log_filter::server_log_filter;
-use crate::servers::supervisor::{SupervisorFactory, SupervisorLimits};
 
 /// The files in `data_dir`. nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
 const DATA_DIR_FILES: &[&str] = &["forest-store", "jetstream", "ocsp"];

@@ -23,6 +23,7 @@ use forest_basics::secret::Secret;
 use forest_core::jetstream_config::JetStreamSection;
 use forest_core::signed_document::OperatorPins;
 use forest_core::spec::ServerOptions;
+use forest_host::share::ShareSettings;
 use ipnet::IpNet;
 use serde::Deserialize;
 
@@ -156,24 +157,6 @@ pub enum NodeAddressSetting {
     Auto,
     /// An explicitly configured address.
     Explicit(NodeAddress),
-}
-
-/// `share:` of agent.yaml.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShareSettings {
-    /// Host part of `//host/share/dir`: a name or an IP literal (IPv6 without brackets).
-    pub host: String,
-    /// The SMB share's name and any directories below it, without a leading slash.
-    pub path: String,
-    /// The directory on which the share is mounted.
-    pub mountpoint: PathBuf,
-    /// SMB user.
-    pub username: String,
-    /// Path of the file that contains the SMB password, mode 0600.
-    pub password_file: PathBuf,
-    /// The configured or default CIFS mount options. They never include `username`, `password`, `ip`, `unc` or
-    /// `prefixpath`.
-    pub options: Vec<String>,
 }
 
 /// `engine:` of agent.yaml.

@@ -5,8 +5,7 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 
 use forest_basics::yaml::{ConfigField, ConfigProblem};
-
-use super::ShareSettings;
+use forest_host::share::ShareSettings;
 
 /// Mount options that the agent sets itself, each with the agent.yaml key that provides its value.
 const RESERVED_MOUNT_OPTIONS: [(&str, &str); 15] = [

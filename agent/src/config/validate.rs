@@ -9,11 +9,12 @@ use forest_core::agent_yaml::AgentYaml;
 use forest_core::jetstream_config::{EMBEDDED_SERVER_RESTRICTION, StoreSizeLimit};
 use forest_core::signed_document::OperatorPins;
 use forest_core::spec::ServerOptions;
+use forest_host::share::ShareSettings;
 
 use super::reserved_ports::{self, addresses_conflict};
 use super::{
     AgentSettings, BinaryPathAndDownloadSource, EngineSettings, IngressClientLimits, IngressServerSettings,
-    ListenAddresses, NodeAddressSetting, ShareSettings, launch_options, share, value,
+    ListenAddresses, NodeAddressSetting, launch_options, share, value,
 };
 
 /// Validates all of agent.yaml, stopping at the first problem.

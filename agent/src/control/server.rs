@@ -8,6 +8,8 @@ use std::time::Duration;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
+use forest_host::aligned_timer::aligned_interval;
+use forest_host::atomic_file::device_and_inode;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -16,8 +18,6 @@ use tokio::time::timeout;
 use super::operations::{ControlOperation, DaemonHandles};
 use super::protocol::{ControlConnection, ControlProgress, ControlRequest, DaemonIdentity, DaemonMessage};
 use super::socket;
-use crate::host::aligned_timer::aligned_interval;
-use crate::host::atomic_file::device_and_inode;
 
 /// Time after which a client that has sent no request is disconnected.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);

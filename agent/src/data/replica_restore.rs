@@ -16,6 +16,7 @@ use forest_core::spec::ClientProtocol;
 use forest_core::streams::{
     InventoryCompleteness, InventoryStream, ReplicationState, StreamInventory, is_mqtt_stream,
 };
+use forest_host::aligned_timer::aligned_interval;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
     needs_resizing, wait_for_departed_mover,
@@ -25,7 +26,6 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::host::aligned_timer::aligned_interval;
 use crate::node::NodeStatusSnapshot;
 use crate::servers::engine::EngineProperties;
 

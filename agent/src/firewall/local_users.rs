@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use forest_core::health::LocalUsersReport;
+use forest_host::service_user::find_in_passwd;
 
 use crate::config::AgentSettings;
-use crate::host::service_user::find_in_passwd;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 

@@ -177,7 +177,7 @@ async fn get_livez(HttpCaller { snapshot, ip, .. }: HttpCaller) -> Response {
         forest_id: snapshot.agent.forest.clone(),
         node_id: snapshot.agent.node.clone(),
         instance: snapshot.agent.instance.to_string(),
-        process: crate::host::instance_id::process_instance_id().to_owned(),
+        process: forest_host::instance_id::process_instance_id().to_owned(),
         caller: ip.to_canonical(),
         time: forest_basics::time::round_to_seconds(Timestamp::now()),
     };

@@ -6,11 +6,11 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::node_key::NodeKey;
+use forest_host::atomic_file::{SecretFileError, create_trusted_dir, read_secret_file, write_atomic};
 use forest_shared_file::{Clock as _, SingleInstanceLock, SingleInstanceLockError, SystemClock};
 use jiff::Timestamp;
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::{SecretFileError, create_trusted_dir, read_secret_file, write_atomic};
 use crate::host::state_file::StateFileKind;
 
 /// About ten times the size of a key.

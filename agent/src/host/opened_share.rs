@@ -1,6 +1,6 @@
 //! The share that the node uses, once it is ready.
 
-use crate::host::share::ShareDir;
+use forest_host::share::ShareDir;
 
 /// The place of the registry, as the `share` step has found it.
 #[derive(Debug)]

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::signals::StopOrReloadSignal;
 use forest_shared_file::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 
-use super::signals::StopOrReloadSignal;
 use super::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::config::AgentSettings;
 

@@ -10,12 +10,12 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
+use forest_host::atomic_file::write_atomic;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::write_atomic;
 
 pub mod format;
 mod kind;

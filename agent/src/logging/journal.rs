@@ -8,13 +8,12 @@ use std::fmt::{self, Write as _};
 use std::io;
 use std::sync::{Mutex, PoisonError};
 
+use forest_host::supervisor::CHILD_OUTPUT_TARGET;
 use tracing::field::{Field, Value, Visit};
 use tracing::{Event, Subscriber};
 use tracing_journald::{Priority, PriorityMappings};
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
-
-use super::CHILD_OUTPUT_TARGET;
 
 /// A tracing layer that writes each event to the journal.
 pub(super) struct JournalLayer {

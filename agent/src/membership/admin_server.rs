@@ -13,6 +13,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::node_key::NodeKey;
+use forest_host::supervisor::ChildProcessControlRequest;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsResult;
 use futures::future::BoxFuture;
@@ -26,7 +27,6 @@ use crate::servers::engine::nats_config::{
 };
 use crate::servers::engine::nats_server;
 use crate::servers::engine::route_pooling::RoutePooling;
-use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// Timeout for the temporary admin nats-server to start, join the cluster and get a response. This normally takes a
 /// fraction of a second.

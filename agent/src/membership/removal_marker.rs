@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::engine_dir::remove_path;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
-use crate::host::engine_dir::remove_path;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 
 /// Contents of the marker file that says that this node was removed from its forest.

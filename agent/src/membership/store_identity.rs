@@ -15,6 +15,10 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
+use forest_host::atomic_file::device_and_inode;
+use forest_host::engine_dir::{self, EngineOwnedDir, if_exists};
+use forest_host::share::mountinfo;
+use forest_host::supervisor::PreStartHook;
 use forest_jetstream::quirks::needs_client_gate;
 use forest_jetstream::system::peer_id;
 use forest_shared_file::safe_open::FileReadRefusalReason;
@@ -23,9 +27,6 @@ use serde::{Deserialize, Serialize};
 
 use self::verify::{NodeStoreIdentityEvidence, verify_store};
 use crate::config::AgentSettings;
-use crate::host::atomic_file::device_and_inode;
-use crate::host::engine_dir::{self, EngineOwnedDir, if_exists};
-use crate::host::share::mountinfo;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::membership::client_gate::ClientAdmissionGate;
 use crate::membership::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
@@ -35,7 +36,6 @@ use crate::servers::engine::store::options_file::StoreOptionsFile;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, configured_engine};
-use crate::servers::supervisor::PreStartHook;
 
 mod verify;
 

@@ -4,16 +4,16 @@
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use forest_host::own_thread::run_on_own_thread;
+use forest_host::supervisor::ChildProcessControlRequest;
 use forest_shared_file::{Clock, SystemClock};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::lease::LeaderLeaseTracker;
-use crate::host::own_thread::run_on_own_thread;
 use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState};
-use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// Interval for checking whether NimsForest's leader lease has expired, far shorter than the lease's safety margin. The
 /// boot-time clock is polled because timers do not advance while the host is suspended.

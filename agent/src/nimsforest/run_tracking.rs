@@ -4,13 +4,13 @@
 use std::time::Instant;
 
 use forest_basics::fault::Fault;
+use forest_host::supervisor::{ChildProcessPhase, ChildProcessStatus};
 
 use crate::node::ObservedEngine;
 use crate::node::nimsforest::runs::NimsforestRunHistory;
 use crate::node::nimsforest::startup::NimsforestStartupState;
 use crate::servers::engine::Engine;
 use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit};
-use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus};
 
 /// Records the starts and exits of the `configured` engine's application in `runs`. `status` must already be merged
 /// into `engine`. Returns whether the current run has changed.

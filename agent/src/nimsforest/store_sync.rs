@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
+use forest_host::own_thread::run_on_own_thread;
 use tokio::sync::watch;
 
 use crate::config::AgentSettings;
-use crate::host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
-use crate::host::own_thread::run_on_own_thread;
 use crate::node::ObservedNodeState;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::STORE_SUBDIR;

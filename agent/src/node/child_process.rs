@@ -1,12 +1,12 @@
 //! The observed state of the agent's child processes.
 
+use forest_host::atomic_file::FileIdentity;
+use forest_host::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
 use tokio::sync::mpsc;
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::FileIdentity;
 use crate::node::DetectedServerHang;
 use crate::servers::engine::{Engine, configured_engine};
-use crate::servers::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
 
 /// Identifies a child process of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

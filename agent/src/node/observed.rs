@@ -10,9 +10,9 @@ use forest_basics::secret::Secret;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
 use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::SignedDocumentVersion;
+use forest_host::atomic_file::FileIdentity;
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::FileIdentity;
 use crate::host::opened_share::OpenedShare;
 use crate::node::nimsforest::ObservedNimsforest;
 use crate::node::{

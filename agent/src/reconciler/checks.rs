@@ -8,6 +8,7 @@ use forest_basics::reason::Reason;
 use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
 use forest_core::meta_voters::MetaVoters;
+use forest_host::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 use crate::config::AgentSettings;
 use crate::membership::removal_marker;
@@ -19,7 +20,6 @@ use crate::node::{
 use crate::reconciler::state_machine::{ReconcileStateMachine, ReconcileStepState};
 use crate::reconciler::steps::unprotected_start_fault;
 use crate::servers::engine::{EngineProperties, configured_engine};
-use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 mod nimsforest;
 

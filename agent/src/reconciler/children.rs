@@ -1,9 +1,9 @@
 //! The supervisors of the agent's child processes, and the channels on which they report their status.
 
+use forest_host::supervisor::{ChildProcessStatus, ChildProcessSupervisorHandle};
 use tokio::sync::watch;
 
 use crate::node::ChildProcessName;
-use crate::servers::supervisor::{ChildProcessStatus, ChildProcessSupervisorHandle};
 
 #[derive(Debug)]
 pub struct ChildSupervisors {

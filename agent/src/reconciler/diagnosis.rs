@@ -4,12 +4,12 @@ use std::time::Instant;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 use tokio::task::JoinSet;
 
 use crate::reconciler::crash_cause::LastEngineCrashCause;
 use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit, find_address_in_use};
 use crate::servers::engine::{Engine, ports};
-use crate::servers::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 /// Owner of the diagnosis of an engine that is not running. It may scan `/proc` for the owner of a port, which blocks,
 /// so it works in the background.

@@ -23,11 +23,11 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
+use forest_host::engine_dir::EngineOwnedDir;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::server_monitor::SUFFICIENT_SPACE_THRESHOLD;
 use super::watchdog::FreeDiskSpaceLevel;
-use crate::host::engine_dir::EngineOwnedDir;
 
 /// Space that is set aside for a start on a full disk. A server can neither vote nor purge a stream without writing, and
 /// this is enough to rewrite one of its message blocks of 8 MB as well.

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use forest_basics::error::format_chain;
 use forest_core::output::AgentEventLogEntry;
+use forest_host::atomic_file::write_atomic_unsynced;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::host::atomic_file::write_atomic_unsynced;
 use crate::host::state_file::StateFileKind;
 use crate::node::{AgentEventLog, NodeStatusSnapshot};
 

@@ -17,6 +17,7 @@ use forest_basics::reason::Reason;
 use forest_core::cluster_record::LeavingNode;
 use forest_core::health::{AgentStep, HealthCheckName, ReconcileStepName};
 use forest_core::output::{EventStatus, EventSubject};
+use forest_host::supervisor::ChildProcessStatus;
 
 use self::activity::ForestActivityTracker;
 use self::milestones::MilestoneTracker;
@@ -24,7 +25,6 @@ use self::problems::ProblemTracker;
 use crate::node::CheckResults;
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::state_machine::ReconcileStepState;
-use crate::servers::supervisor::ChildProcessStatus;
 
 /// An event that is to be recorded and logged.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_host::file_events::FileChangeSubscriber;
+use forest_host::service_user::PASSWD_PATH;
 use futures::FutureExt as _;
 use futures::stream::{SelectAll, StreamExt as _};
 use tokio::sync::Notify;
@@ -15,8 +17,6 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
 use crate::firewall::tools::UFW_CONF_PATH;
-use crate::host::file_events::FileChangeSubscriber;
-use crate::host::service_user::PASSWD_PATH;
 use crate::host::state_file::StateFileKind;
 use crate::reconciler::kernel_events::{self, HostChange, KernelEventStream};
 use crate::servers::engine::store::META_GROUP_SUBDIR;

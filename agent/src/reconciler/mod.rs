@@ -11,7 +11,7 @@
 //!
 //! | Component | Why it is separate |
 //! | --- | --- |
-//! | `servers::supervisor` | A crashed server must restart while a step is blocked. |
+//! | `forest_host::supervisor` | A crashed server must restart while a step is blocked. |
 //! | `membership::client_gate`, `membership::first_joins` | They must react as soon as a server is ready. |
 //! | `membership::planned_restart` | A command, a step and the failover controller all need it. |
 //! | `data::replica_restore`, `data::schedule` | They take long, which must not delay a step. |

@@ -21,6 +21,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::registry::RegisteredNode;
+use forest_host::aligned_timer::{IDLE_RECHECK_INTERVAL, next_aligned_tick};
+use forest_host::supervisor::ChildProcessStatus;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult, probe_client_port};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
@@ -38,7 +40,6 @@ use self::stalls::ServerStallMonitor;
 use self::unreachable_peers::UnreachablePeerCache;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
-use crate::host::aligned_timer::{IDLE_RECHECK_INTERVAL, next_aligned_tick};
 use crate::membership::observe::{self, PeerLeaderSearch};
 use crate::membership::plan::witness_assignment_for;
 use crate::nimsforest::probe::probe_application;
@@ -49,7 +50,6 @@ use crate::node::{
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::servers::engine::EngineProperties;
-use crate::servers::supervisor::ChildProcessStatus;
 
 /// Timeout of a single request in a health probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

@@ -11,11 +11,12 @@ use forest_core::health::{
 };
 use forest_core::jetstream_config::JetStreamSyncPolicy;
 use forest_core::output::{EventStatus, EventSubject};
+use forest_host::load_average;
+use forest_host::supervisor::ChildProcessStatus;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
 use crate::firewall::policy::peer_addresses;
-use crate::host::load_average;
 use crate::node::nimsforest::role::DesiredNimsforestRole;
 use crate::node::{
     AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
@@ -25,7 +26,6 @@ use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::events::{NodeEvent, NodeEventDetector, NodeEventInputs};
 use crate::reconciler::systemd;
 use crate::servers::engine::EngineProperties;
-use crate::servers::supervisor::ChildProcessStatus;
 
 /// The channels on which the reconciler publishes its state.
 pub struct ReconcilerOutputs {

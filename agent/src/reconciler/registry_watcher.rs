@@ -22,12 +22,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::{cluster_record, signed_document};
+use forest_host::atomic_file::{FileIdentity, file_identity, identity_from_metadata};
+use forest_host::file_events::FileChangeSubscriber;
 use notify::{Config, Event, PollWatcher, RecursiveMode, Watcher};
 use tokio::sync::{mpsc, watch};
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::{FileIdentity, file_identity, identity_from_metadata};
-use crate::host::file_events::FileChangeSubscriber;
 
 /// Duration of fast polling of the registry files after a change, because one change is usually followed by more.
 const FAST_POLL_TTL: Duration = Duration::from_secs(10);

@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::host::aligned_timer::IDLE_RECHECK_INTERVAL;
+use forest_host::aligned_timer::IDLE_RECHECK_INTERVAL;
+
 use crate::poll_schedule::IdlePollingTracker;
 use crate::reconciler::step_runner::ShareAccess;
 

@@ -11,11 +11,11 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::time::round_to_seconds;
 use forest_core::health::LowDiskReport;
+use forest_host::atomic_file::device_and_inode;
 use jiff::Timestamp;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::device_and_inode;
 use crate::node::{NodeHealthProbeResult, ObservedChildProcess};
 use crate::reconciler::children::ChildStatusReceivers;
 use crate::reconciler::log_errors::{StoreErrorHintTracker, StoreWriteErrorHint};

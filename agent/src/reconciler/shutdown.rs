@@ -3,12 +3,11 @@
 
 use std::sync::Arc;
 
+use forest_host::signals::StopOrReloadSignal;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::mpsc;
-
-use crate::host::signals::StopOrReloadSignal;
 
 /// Checks whether an agent reload (re-exec) may proceed. The error gives the reason for a refusal.
 pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::ReconcileStepName;
+use forest_host::log_repeats::RepeatedLogFilter;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 
-use crate::host::log_repeats::RepeatedLogFilter;
 use crate::node::ObservedNodeState;
 use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use forest_core::account::qualify;
+use forest_host::engine_dir::EngineOwnedDir;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsApiErrorKind;
 use forest_jetstream::monitor::MonitoringClient;
@@ -12,7 +13,6 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::config::AgentSettings;
-use crate::host::engine_dir::EngineOwnedDir;
 use crate::reconciler::steps;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 

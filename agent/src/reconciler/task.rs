@@ -8,12 +8,13 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{AgentStep, ReconcileStepName};
 use forest_core::output::EventSubject;
+use forest_host::signals::StopOrReloadSignal;
+use forest_host::supervisor::ChildProcessControlRequest;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc};
 
 use crate::config::AgentSettings;
 use crate::host::panics::PanicReceiver;
-use crate::host::signals::StopOrReloadSignal;
 use crate::nimsforest::run_tracking::track_runs;
 use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
 use crate::reconciler::checks::HealthCheckInputs;
@@ -34,7 +35,6 @@ use crate::reconciler::systemd::SystemdNotifier;
 use crate::reconciler::timers::{HEARTBEAT_INTERVAL, ReconcilerTimers};
 use crate::servers::engine::configured_engine;
 use crate::servers::ingress::drain::drain_clients;
-use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// The steps that lock a revoked node out. They do not wait for a pass, which may hang on the share.
 const LOCKOUT_STEPS: [ReconcileStepName; 2] = [ReconcileStepName::Certificates, ReconcileStepName::Firewall];

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use forest_host::aligned_timer::aligned_interval;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use crate::host::aligned_timer::aligned_interval;
 use crate::poll_schedule::idle_poll_interval;
 
 /// Interval at which the reconciler signals liveness and checks the disks, unless `poll_interval` is shorter.

@@ -9,10 +9,10 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::ConfiguredServer;
+use forest_host::atomic_file::{FileError, allow_traversal};
+use forest_host::engine_dir::{if_exists, remove_path};
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::{FileError, allow_traversal};
-use crate::host::engine_dir::{if_exists, remove_path};
 use crate::servers::engine::downgrade_guard::witness_stores_dir;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_config::{
@@ -53,7 +53,7 @@ pub fn delete_stores(settings: &AgentSettings) -> Result<(), Fault> {
 
 /// Creates the store directory of the witness `name` before its first start.
 pub fn create_store(settings: &AgentSettings, name: &str) -> Result<(), Fault> {
-    let result = crate::host::atomic_file::create_private_dir(&store_dir(settings, name))
+    let result = forest_host::atomic_file::create_private_dir(&store_dir(settings, name))
         .and_then(|()| allow_store_traversal(settings));
     result.map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))
 }

@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use forest_basics::secret::Secret;
+use forest_host::log_repeats::RepeatedLogFilter;
+use forest_host::own_thread::spawn_on_own_thread;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -25,8 +27,6 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
 use crate::health::{ConnLimits, accept_within_limits, descriptor_limit};
-use crate::host::log_repeats::RepeatedLogFilter;
-use crate::host::own_thread::spawn_on_own_thread;
 
 /// Maximum time from accepting a connection to the end of its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,7 +1,5 @@
-//! Integration tests of the agent's modules with real processes and files, in one binary.
+//! Integration tests of the agent's modules with real files, in one binary.
 
 // `cfg(test)` lets the helpers in these modules use `unwrap`, as tests may.
 #[cfg(test)]
 mod config;
-#[cfg(test)]
-mod supervisor;

@@ -26,8 +26,10 @@ impl<S: Subscriber> Layer<S> for PanicOnEvent {
 fn main() -> ExitCode {
     if let Some(config) = std::env::args_os().skip_while(|argument| argument != "--config").nth(1) {
         let trigger = PathBuf::from(config).with_file_name("panic");
-        let targets =
-            Targets::new().with_target("forest_agent", Level::TRACE).with_target("engine", Level::INFO);
+        let targets = Targets::new()
+            .with_target("forest_agent", Level::TRACE)
+            .with_target("forest_host", Level::TRACE)
+            .with_target("engine", Level::INFO);
         let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
 
         // The agent keeps a subscriber that is already installed.

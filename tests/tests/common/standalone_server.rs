@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::{consumer, stream};
-use forest_agent::testing::supervisor::ChildCommand;
+use forest_host::supervisor::ChildCommand;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::node::Node;
 use forest_tests::wait::wait_until;

@@ -5,8 +5,8 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use forest_agent::testing::supervisor::ChildCommand;
 use forest_basics::wait::Poller;
+use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::peer_remove::PeerRemover;
 use forest_tests::child_guard::ChildGuard;

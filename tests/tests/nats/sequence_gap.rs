@@ -4,8 +4,8 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use async_nats::jetstream::{self, consumer::PullConsumer};
-use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::streams::sequence_gap::filler_subject;
+use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::sequence_gap::{close_gap, find_gap};
 use forest_tests::child_guard::ChildGuard;

@@ -35,7 +35,7 @@ const STORE_MODULES: [&str; 4] = [
     "agent/src/servers/engine/downgrade_guard.rs",
     "agent/src/servers/engine/store",
     "agent/src/membership/store_identity",
-    "agent/src/host/service_user.rs",
+    "crates/host/src/service_user.rs",
 ];
 
 /// The calls that open, list, change or delete a file by its path.
@@ -290,7 +290,7 @@ fn agent_accesses_the_engines_directories_only_through_engine_dir() {
         let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
         let knows_store = STORE_MODULES.iter().any(|prefix| file.starts_with(prefix))
             || ["data_dir", "store_dir", "stores_dir"].iter().any(|name| code.contains(name));
-        if !knows_store || module.is_none() || file == "agent/src/host/engine_dir.rs" {
+        if !knows_store || module.is_none() || file == "crates/host/src/engine_dir.rs" {
             continue;
         }
         let allowed = CALLS_OUTSIDE_STORES.iter().filter(|(name, _)| file.ends_with(name));

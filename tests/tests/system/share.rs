@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_agent::testing::config::ShareSettings;
-use forest_agent::testing::share::{
-    HostResolver, KernelMounter, MountSyscalls, ShareDir, ShareMountStep, ShareProbeResult, ShareTimeouts,
-};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::share::{
+    HostResolver, KernelMounter, MountSyscalls, ShareDir, ShareMountStep, ShareProbeResult, ShareSettings,
+    ShareTimeouts,
+};
 use forest_tests::hangfs::HangingFuseFilesystem;
 use forest_tests::ports;
 use rustix::io::Errno;

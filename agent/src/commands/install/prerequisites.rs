@@ -4,11 +4,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
+use forest_host::atomic_file;
+use forest_host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME, ServiceUser};
 
 use super::run_tool;
 use crate::config::AgentSettings;
-use crate::host::atomic_file;
-use crate::host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME, ServiceUser};
 
 /// Definition of the service users for `systemd-sysusers`.
 const SYSUSERS_CONFIG: &str = include_str!("../../../../systemd/nimsforest.conf");

@@ -7,9 +7,9 @@
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
+use forest_host::atomic_file::write_atomic;
 
 use super::{UNIT_DIR, systemctl};
-use crate::host::atomic_file::write_atomic;
 
 pub(in crate::commands) const UNIT_NAME: &str = "forest-security-updates.service";
 const UNIT: &str = include_str!("../../../../systemd/forest-security-updates.service");

@@ -8,11 +8,11 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::rpc::RestartOptions;
+use forest_host::signals::StopOrReloadSignal;
 use tokio::time::Instant;
 
 use super::ControlOperation;
 use crate::control::protocol::{ControlRequest, RELOAD_TIMEOUT};
-use crate::host::signals::StopOrReloadSignal;
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::BinaryVersionCache;
 

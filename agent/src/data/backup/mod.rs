@@ -18,10 +18,10 @@ use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::backup::{BackupDirectory, BucketAccess, S3Storage, WritableRepository};
 use forest_core::signed_document::ForestDocument;
+use forest_host::share::{ShareDir, ShareDirError};
 use forest_shared_file::safe_open;
 
 use crate::config::AgentSettings;
-use crate::host::share::{ShareDir, ShareDirError};
 
 /// Opens the repository to which the backups of this node's forest go: that in the bucket of `backup.to`, or else that on
 /// the share.

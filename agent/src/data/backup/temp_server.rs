@@ -16,12 +16,12 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
 use forest_core::server_config::render_entry;
+use forest_host::engine_dir::{EngineOwnedDir, FileOwner};
 use forest_jetstream::client::NatsClient;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;
 
-use crate::host::engine_dir::{EngineOwnedDir, FileOwner};
 use crate::servers::engine::nats_config::UNLIMITED_CONSUMERS;
 use crate::servers::engine::nats_server::spawn_fault;
 

@@ -30,9 +30,10 @@ use self::backup::BackupJob;
 pub use self::backup::record_manual_backup;
 use self::verification::VerificationJob;
 pub use self::verification::record_manual_verification;
+use forest_host::signals::with_signals_unblocked;
+
 use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
-use crate::host::signals::with_signals_unblocked;
 use crate::node::{BackgroundStatus, NodeStatusSnapshot, ObservedNodeState};
 
 /// The running binary, even if an upgrade has replaced its file.

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::atomic_file::{FileError, write_atomic};
 use serde_json::{Value, json};
 
 use crate::fault::state_dir_fault;
-use crate::host::atomic_file::{FileError, write_atomic};
 use crate::host::state_file::StateFileKind;
 
 /// Version of the state file format that this build reads and writes.

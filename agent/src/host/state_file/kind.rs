@@ -7,6 +7,8 @@
 use std::path::PathBuf;
 
 use forest_core::node_key::NODE_KEY_FILE;
+use forest_host::instance_id::INSTANCE_ID_FILE;
+use forest_host::supervisor::{LOG_DIR, PID_RECORDS_FILE};
 
 use crate::config::AgentSettings;
 
@@ -96,7 +98,8 @@ state_files! {
     /// Format version of all these files.
     FormatVersion = (State, "format.json"),
     /// Random id of this installation.
-    InstanceId = (State, "instance"),
+    #[expect(dead_code, reason = "forest-host opens the file; this row makes `uninstall` delete it")]
+    InstanceId = (State, INSTANCE_ID_FILE),
     /// The file with which an administrator lets this node bootstrap a planted forest again, once.
     BootstrapConsent = (State, "bootstrap"),
     /// The recent events.
@@ -112,13 +115,13 @@ state_files! {
     /// Directory with NimsForest's files.
     EngineFiles = (Secret, "files"),
     /// Directory with the servers' logs, which contain whatever the engine printed of its variables.
-    Logs = (Secret, "log"),
+    Logs = (Secret, LOG_DIR),
     /// Directory with the generations of the built-in share.
     BuiltInShare = (Secret, "share"),
     /// The control socket.
     ControlSocket = (Runtime, "control.sock"),
     /// The child processes, which the next agent adopts.
-    PidRecords = (Runtime, "children.json"),
+    PidRecords = (Runtime, PID_RECORDS_FILE),
     /// Locks that queue the updates of a registry, if the machine has no directory for locks.
     RegistryQueueLock = (Runtime, "registry-queue"),
     /// The registry as NimsForest reads it.

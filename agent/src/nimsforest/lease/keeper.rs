@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
+use forest_host::atomic_file;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_shared_file::{Clock, SystemClock};
@@ -15,7 +16,6 @@ use tokio::sync::{Mutex, watch};
 use super::stream::LeaderLeaseStreamClient;
 use super::{HeldNimsforestLeaderLease, LeaderLease, LeaderLeaseTracker, LeaseWrite};
 use crate::config::AgentSettings;
-use crate::host::atomic_file;
 use crate::host::state_file::StateFileKind;
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::node::ObservedNodeState;

@@ -3,11 +3,12 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use forest_host::supervisor::RetainedRunLog;
+
 use crate::servers::engine::nimsforest::log_patterns::{
     API_ADDRESS_PATTERN, API_ERROR_PREFIX, OPERATIONAL_PATTERN, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX,
     find_load_error,
 };
-use crate::servers::supervisor::RetainedRunLog;
 
 /// Text that NimsForest logs if the runtime configured in `forest.yaml` fails to start. NimsForest keeps running and
 /// still reports itself as operational.
@@ -71,8 +72,9 @@ pub fn parse_go_listen_address(text: &str) -> Option<SocketAddr> {
 
 #[cfg(test)]
 mod tests {
+    use forest_host::supervisor::RetainedLogLine;
+
     use super::*;
-    use crate::servers::supervisor::RetainedLogLine;
 
     fn run_log(lines: &[&str]) -> RetainedRunLog {
         let lines = lines.iter().map(|&line| RetainedLogLine { raw: line.into(), redacted: line.into() });

@@ -8,11 +8,11 @@ use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
 use forest_core::output::{EventStatus, EventSubject};
+use forest_host::supervisor::ChildProcessStatus;
 
 use super::activity::ForestActivityTracker;
 use super::{NodeEvent, NodeEventInputs};
 use crate::node::{CheckResults, HealthCheckResult};
-use crate::servers::supervisor::ChildProcessStatus;
 
 /// Time for which a transient state may last in a forest that is not changing. It covers a leader election.
 const STEADY_REPORT_DELAY: Duration = Duration::from_secs(10);

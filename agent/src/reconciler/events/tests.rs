@@ -7,10 +7,10 @@ use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::fault::Fault;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::HealthStatus;
+use forest_host::supervisor::ChildProcessPhase;
 
 use super::*;
 use crate::node::{HealthCheckMeasurement, HealthCheckResult, PeerReachabilityResult};
-use crate::servers::supervisor::ChildProcessPhase;
 
 struct EventTimeline<'a> {
     detector: NodeEventDetector,

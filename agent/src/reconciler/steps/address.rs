@@ -9,12 +9,12 @@ use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
+use forest_host::network::select::SelectedNodeAddress;
+use forest_host::network::source_addresses::source_addresses;
+use forest_host::network::sticky::StickyAddressSelector;
+use forest_host::network::{HostNetwork, netlink};
 
 use crate::config::{AgentSettings, NodeAddressSetting};
-use crate::host::network::select::SelectedNodeAddress;
-use crate::host::network::source_addresses::source_addresses;
-use crate::host::network::sticky::StickyAddressSelector;
-use crate::host::network::{HostNetwork, netlink};
 use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate, RegistrySnapshot};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 

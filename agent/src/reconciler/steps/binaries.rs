@@ -8,12 +8,12 @@ use std::time::Duration;
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::atomic_file::{FileIdentity, file_identity};
+use forest_host::share::io_worker::IoWorker;
 use forest_shared_file::safe_open::open_configured;
 
 use super::blocking::run_blocking;
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
-use crate::host::atomic_file::{FileIdentity, file_identity};
-use crate::host::share::io_worker::IoWorker;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::binary::BinaryInspector;

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::share::io_worker::IoWorkerError;
 use rustix::fs::Access;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
-
-use crate::host::share::io_worker::IoWorkerError;
 
 tokio::task_local! {
     static CURRENT_QUOTA: DiskThreadQuota;

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_core::rpc::ShareRequest;
 use forest_core::signed_document::SignedForestDocument;
+use forest_host::atomic_file::FileIdentity;
 use forest_shared_file::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
 
 use self::client::HostClient;
@@ -23,7 +24,6 @@ use self::directory::HostedDirectory;
 use super::document_copy::{stored_document, stored_document_identity};
 use crate::agent_client::AgentEndpoint;
 use crate::config::AgentSettings;
-use crate::host::atomic_file::FileIdentity;
 use crate::node::AcceptedDocument;
 
 /// One process's access to the built-in share. Its clones share their connections.

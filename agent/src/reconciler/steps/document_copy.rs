@@ -14,11 +14,11 @@ use forest_core::signed_document::{
     DocumentRejection, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
 };
 use forest_core::spec::MAX_NODES;
+use forest_host::atomic_file::{FileIdentity, file_identity};
 use serde::{Deserialize, Serialize};
 
 use super::trust::{self, rejection_fault};
 use crate::config::AgentSettings;
-use crate::host::atomic_file::{FileIdentity, file_identity};
 use crate::host::node_key;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::node::AcceptedDocument;

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use forest_basics::fault::Fault;
+use forest_host::supervisor::ChildProcessControlRequest;
 
 use self::action::EngineProcessAction;
 use self::decide::{EngineFactToPersist, EngineReconcileState, decide};
@@ -30,7 +31,6 @@ use crate::servers::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::servers::engine::restart_request::RestartRequestFile;
 use crate::servers::engine::store::encryption;
 use crate::servers::engine::version::BinaryVersionCache;
-use crate::servers::supervisor::ChildProcessControlRequest;
 
 mod action;
 mod actual;

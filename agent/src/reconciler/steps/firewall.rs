@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::service_user::read_passwd;
 
 use crate::config::AgentSettings;
 use crate::firewall::local_users::LocalUserPolicy;
 use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::sync::NftablesAndUfwRuleManager;
 use crate::firewall::tools::FirewallSystemOperations;
-use crate::host::service_user::read_passwd;
 use crate::nimsforest::stale_routes::close_routes;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::blocking::run_blocking;

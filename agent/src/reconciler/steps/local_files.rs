@@ -8,10 +8,10 @@ use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::node_info::{self, NodeInfoFileError};
+use forest_host::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
 
 use super::blocking::{ensure_dir_creatable, run_blocking};
 use crate::config::AgentSettings;
-use crate::host::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
 use crate::membership::store_identity::{NodeStoreIdentityChecker, StoreIdentityFiles};
 use crate::node::ObservedNodeState;
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};

@@ -16,6 +16,7 @@ use forest_core::registry::{
     self, ComputedNodeRegistration, NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError,
     Registry, RegistryEntryAction, RegistryNodeEntry, VerifiedRegistry, register,
 };
+use forest_host::share::io_worker::IoWorker;
 use forest_shared_file::remote::RemoteBackend;
 use forest_shared_file::{
     FileReadError, FileUpdateError, FileUpdateOptions, FileUpdateOutcome, FsRegistryBackend, ParsedFile,
@@ -32,7 +33,6 @@ use super::blocking::hung_fault;
 use super::registry_cache::{RegistryCache, read_cached_record};
 use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
-use crate::host::share::io_worker::IoWorker;
 use crate::membership::leave::removal_delay::NodeRemovalDelay;
 use crate::membership::removal_marker;
 use crate::node::{

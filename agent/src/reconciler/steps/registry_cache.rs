@@ -8,10 +8,10 @@ use forest_basics::error::format_chain;
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::Registry;
+use forest_host::atomic_file::{create_parent_dirs, write_atomic};
 use forest_shared_file::SharedFile;
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::{create_parent_dirs, write_atomic};
 use crate::host::state_file::StateFileKind;
 use crate::membership::removal_marker::RemovalMarker;
 use crate::reconciler::steps::run_blocking;

@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use forest_basics::fault::Fault;
+use forest_host::supervisor::{ChildCommand, ChildProcessControlRequest};
 
 use super::blocking::run_blocking;
 use crate::config::AgentSettings;
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedShare};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server;
-use crate::servers::supervisor::{ChildCommand, ChildProcessControlRequest};
 
 /// Stages the configuration in `spec` for the server's next start or reload, if its binary accepts it.
 ///

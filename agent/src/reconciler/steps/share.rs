@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::share::io_worker::IoWorker;
+use forest_host::share::{ShareDir, ShareDirError, ShareMountStep, mount_helper};
 use forest_shared_file::RegistryBackendErrorKind;
 use rustix::io::Errno;
 
 use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
 use super::registry::READ_TIMEOUT;
 use crate::host::opened_share::OpenedShare;
-use crate::host::share::io_worker::IoWorker;
-use crate::host::share::{ShareDir, ShareDirError, ShareMountStep, mount_helper};
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::reconciler::steps::{
     BuiltInShare, NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,

@@ -9,6 +9,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
 use forest_core::server_config::ConfiguredServer;
+use forest_host::supervisor::ChildProcessControlRequest;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::peer_remove::PeerRemover;
 use tokio::sync::Mutex as AsyncMutex;
@@ -42,7 +43,6 @@ use crate::servers::engine::restart_request::RestartRequestFile;
 use crate::servers::engine::server_options::LoadedServerOptionsFile;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::reload::ServerReloader;
-use crate::servers::supervisor::ChildProcessControlRequest;
 use crate::servers::witness;
 
 mod decide;

@@ -10,9 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use forest_basics::binary::Sha256;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::atomic_file::{FileIdentity, identity_from_metadata};
 use rustix::fs::Access;
-
-use crate::host::atomic_file::{FileIdentity, identity_from_metadata};
 
 /// Checks that the file at `path` can run on this host. The error calls it `name`.
 ///

@@ -8,10 +8,10 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
+use forest_host::atomic_file::create_private_dir;
+use forest_host::service_user::ServiceUser;
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::create_private_dir;
-use crate::host::service_user::ServiceUser;
 use crate::host::state_file::StateFileKind;
 
 /// Name of nats-server's config file in `runtime_dir`.
@@ -56,8 +56,8 @@ pub fn write_for_user(user: Option<&str>, file: &Path, text: &str) -> Result<(),
     create_private_dir(dir).map_err(|err| fault(&err))?;
     let text = text.as_bytes();
     let result = match ServiceUser::lookup(user)? {
-        Some(account) => crate::host::atomic_file::write_atomic_for_group(file, text, account.gid),
-        None => crate::host::atomic_file::write_atomic(file, text, 0o600),
+        Some(account) => forest_host::atomic_file::write_atomic_for_group(file, text, account.gid),
+        None => forest_host::atomic_file::write_atomic(file, text, 0o600),
     };
     result.map_err(|err| fault(&err))
 }

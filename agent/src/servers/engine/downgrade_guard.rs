@@ -10,6 +10,7 @@ use std::sync::Arc;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
+use forest_host::supervisor::PreStartHook;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
@@ -18,7 +19,6 @@ use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind, format, log_versions};
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{Engine, configured_engine};
-use crate::servers::supervisor::PreStartHook;
 
 /// Extension of the file that records which server version wrote a witness's store. The file is next to the store,
 /// because the witness's user can write to the store itself.

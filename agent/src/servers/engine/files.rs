@@ -10,10 +10,10 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::engine_files::EngineFiles;
+use forest_host::atomic_file::allow_traversal;
+use forest_host::engine_dir::if_exists;
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::allow_traversal;
-use crate::host::engine_dir::if_exists;
 use crate::host::state_file::StateFileKind;
 use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
 

@@ -3,12 +3,12 @@
 
 use forest_basics::binary::Sha256;
 use forest_basics::fault::Fault;
+use forest_host::supervisor::ChildCommand;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::EngineProperties;
-use crate::servers::supervisor::ChildCommand;
 
 /// A hash of the configured engine settings that a reload cannot change, and the file that records the same hash for
 /// the running engine.

@@ -8,12 +8,12 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::engine_files::EngineFiles;
+use forest_host::atomic_file::read_secret_file;
+use forest_host::supervisor::ChildCommand;
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::read_secret_file;
 use crate::host::state_file::StateFileKind;
 use crate::servers::engine::EngineProperties;
-use crate::servers::supervisor::ChildCommand;
 
 /// Maximum size of the engine's environment variable file, in bytes.
 const MAX_ENV_FILE_BYTES: usize = 64 << 10;

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
+use forest_host::supervisor::ChildCommand;
 use tempfile::TempPath;
 
 use super::config_files::{is_written_for_user, write_for_user};
 use crate::servers::engine::config_files::staged_path;
 use crate::servers::engine::nats_config::RenderedNatsConfig;
-use crate::servers::supervisor::ChildCommand;
 
 /// Desired command and files of a server. The type has no `Debug`, because the files may contain passwords.
 #[derive(Clone, PartialEq, Eq)]

@@ -51,12 +51,12 @@ use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
 use forest_core::spec::ForestSpec;
+use forest_host::supervisor::RetainedLogLine;
 
 use self::diagnose::EngineLogDiagnosisRule;
 use self::launch_spec::ServerLaunchSpec;
 use self::version::BinaryVersionCache;
 use crate::config::AgentSettings;
-use crate::servers::supervisor::RetainedLogLine;
 pub use properties::EngineProperties;
 
 /// Returns the engine that agent.yaml selects. The process that runs at a given moment may be its standby server

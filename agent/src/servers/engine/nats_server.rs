@@ -16,17 +16,17 @@ use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
 use forest_core::server_config::{ConfiguredServer, describe_rejection};
+use forest_host::service_user::ServiceUser;
+use forest_host::supervisor::{ChildCommand, PreStartHook, RetainedLogLine};
 use tokio::process::Command as Process;
 use tokio::time::timeout;
 
 use crate::config::AgentSettings;
-use crate::host::service_user::ServiceUser;
 use crate::servers::engine::diagnose::{self, EngineLogDiagnosisRule};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{Engine, EngineProperties};
-use crate::servers::supervisor::{ChildCommand, PreStartHook, RetainedLogLine};
 
 /// Timeout of `nats-server -t`, which takes milliseconds on a healthy host.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);

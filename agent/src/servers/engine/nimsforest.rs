@@ -25,17 +25,17 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
+use forest_host::network::netlink;
+use forest_host::supervisor::{ChildCommand, RetainedLogLine};
 use serde_json::{Value, json};
 
 use crate::config::AgentSettings;
-use crate::host::network::netlink;
 use crate::host::state_file::StateFileKind;
 use crate::servers::engine::diagnose::{self, EngineLogDiagnosisRule};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{Engine, EngineProperties};
-use crate::servers::supervisor::{ChildCommand, RetainedLogLine};
 
 /// The environment variable that names NimsForest's store directory.
 pub const STORE_VARIABLE: &str = "JETSTREAM_DIR";

@@ -13,13 +13,13 @@ use std::path::Path;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::server_config::ConfiguredServer;
+use forest_host::engine_dir::if_exists;
+use forest_host::supervisor::PreStartHook;
 
 use super::config_files::{config_path, staged_path};
 use crate::config::AgentSettings;
-use crate::host::engine_dir::if_exists;
 use crate::servers::engine::server_options::LoadedServerOptionsFile;
 use crate::servers::engine::tls_files::ServerTlsFiles;
-use crate::servers::supervisor::PreStartHook;
 
 /// Moves any staged configuration to `config_path`, and records its options as loaded.
 ///
@@ -49,9 +49,10 @@ pub fn pre_start_hook(settings: &AgentSettings, server: ConfiguredServer) -> Pre
 
 #[cfg(test)]
 mod tests {
+    use forest_host::supervisor::ChildCommand;
+
     use super::*;
     use crate::servers::engine::launch_spec::ServerLaunchSpec;
-    use crate::servers::supervisor::ChildCommand;
 
     #[test]
     fn staged_config_leaves_the_loaded_one_in_place_and_can_be_rolled_back() {

@@ -13,8 +13,7 @@ use std::path::{Path, PathBuf};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-
-use crate::host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
+use forest_host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 
 /// Subdirectory that a nats-server creates in its `store_dir`.
 pub const STORE_SUBDIR: &str = "jetstream";

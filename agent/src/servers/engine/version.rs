@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_basics::fault::Fault;
 use forest_basics::version::NatsVersion;
+use forest_host::atomic_file::{FileIdentity, file_identity};
 
-use crate::host::atomic_file::{FileIdentity, file_identity};
 use crate::servers::engine::Engine;
 
 /// Cache of binary versions. An entry is valid until its file changes. Clones share the cache.

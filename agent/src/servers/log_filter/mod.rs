@@ -3,7 +3,7 @@
 mod level;
 mod routine;
 
-use crate::servers::supervisor::ChildLogFilter;
+use forest_host::supervisor::ChildLogFilter;
 
 /// Returns a filter that forwards each line at its own level, and only a sample of the routine lines. It knows no secrets
 /// and retains no lines.

@@ -5,8 +5,8 @@ use std::net::TcpStream;
 
 use async_nats::jetstream::{self, Context};
 use forest_agent::testing::nimsforest::NimsforestEngine;
-use forest_agent::testing::supervisor::ChildCommand;
 use forest_basics::wait::Poller;
+use forest_host::supervisor::ChildCommand;
 use forest_tests::nats;
 use forest_tests::nimsforest::{NimsforestEventLog, PAYMENT_SUBJECT, payment_message};
 use rustix::process::Signal;

@@ -9,8 +9,8 @@ use forest_agent::testing::engine::{
     PortOwner, StoreOptionsSource, check_config, command, find_address_in_use, find_owner, shut_down,
 };
 use forest_agent::testing::node::{HealthCheckMeasurement, check_jetstream, check_server};
-use forest_agent::testing::supervisor::ChildCommand;
 use forest_basics::reason::Reason;
+use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsRequestErrorCause;
 use forest_tests::nats::server;

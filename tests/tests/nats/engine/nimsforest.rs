@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use forest_agent::testing::nimsforest::{NimsforestEngine, NimsforestPaths, command};
 use forest_agent::testing::node::{check_jetstream, check_server};
-use forest_agent::testing::supervisor::ChildCommand;
 use forest_basics::reason::Reason;
+use forest_host::supervisor::ChildCommand;
 use forest_tests::{fake_nimsforest, nats};
 use rustix::process::Signal;
 

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use async_nats::jetstream::kv;
 use async_nats::jetstream::message::PublishMessage;
-use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::spec::{CONSUMER_FIELDS, StreamKind};
+use forest_host::supervisor::ChildCommand;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::client::{
     BackgroundConsumer, BackgroundPublisher, BlockingJetStreamTestClient, publish_with_retry,

@@ -4,7 +4,7 @@
 use std::fs;
 use std::net::Ipv4Addr;
 
-use forest_agent::testing::supervisor::ChildCommand;
+use forest_host::supervisor::ChildCommand;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
 use forest_tests::nats;

@@ -10,8 +10,8 @@ use forest_agent::testing::nimsforest::{
     self, LEASE_STREAM, LeaderLease, LeaderLeaseState, LeaderLeaseStreamClient, LeaderLeaseTracker,
     LeaseWrite, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamStatus,
 };
-use forest_agent::testing::supervisor::ChildCommand;
 use forest_basics::wait::Poller;
+use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use forest_jetstream::monitor::check_all_caught_up;

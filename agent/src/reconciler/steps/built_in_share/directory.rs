@@ -9,11 +9,11 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::rpc::document_files;
 use forest_core::signed_document::RECORD_DIR;
+use forest_host::atomic_file::{self, file_identity};
 use forest_shared_file::remote::{FileOperation, FileReply, ShareFailure};
 use forest_shared_file::{FsRegistryBackend, RegistryBackendErrorKind};
 
 use crate::config::AgentSettings;
-use crate::host::atomic_file::{self, file_identity};
 use crate::host::state_file::StateFileKind;
 use crate::node::AcceptedDocument;
 

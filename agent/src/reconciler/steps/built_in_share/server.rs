@@ -8,6 +8,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, MoveShare, ShareCopies, ShareOverview, ShareRequest};
 use forest_core::signed_document::{ForestDocument, FormerMember};
+use forest_host::share::io_worker::IoWorker;
 use forest_shared_file::SharedFile as _;
 use forest_shared_file::remote::ShareFailure;
 use futures::FutureExt as _;
@@ -17,7 +18,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use super::BuiltInShare;
 use super::directory::{self, HostedDirectory};
 use crate::health::member_tls::{MemberConnectionHandler, MemberStream};
-use crate::host::share::io_worker::IoWorker;
 use crate::node::AcceptedDocument;
 use crate::reconciler::steps::document_copy::removal_document;
 use crate::reconciler::steps::registry_cache::read_cached_record;

@@ -6,6 +6,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::server_config::ConfiguredServer;
+use forest_host::supervisor::ChildProcessControlRequest;
 
 use super::EngineReconcileStep;
 use super::action::EngineProcessAction;
@@ -25,7 +26,6 @@ use crate::servers::engine::lame_duck;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::store::options_file::StoreOptionsFile;
 use crate::servers::reload::ServerReloader;
-use crate::servers::supervisor::ChildProcessControlRequest;
 
 impl EngineReconcileStep {
     pub(super) async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {

@@ -10,13 +10,14 @@ use forest_basics::wait::Poller;
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::nats_monitor::Jsz;
 use forest_core::streams::DataSafetyPlan;
+use forest_host::engine_dir::EngineOwnedDir;
+use forest_host::service_user::ServiceUser;
+use forest_host::supervisor::ChildProcessControlRequest;
 use forest_jetstream::monitor::MonitoringClient;
 use jiff::Timestamp;
 
 use super::EngineReconcileStep;
 use super::server_options::witness_restart_fault;
-use crate::host::engine_dir::EngineOwnedDir;
-use crate::host::service_user::ServiceUser;
 use crate::host::state_file::StateFileKind;
 use crate::membership::gate::NodeGate;
 use crate::membership::inputs::MembershipPlanWithInputs;
@@ -27,7 +28,6 @@ use crate::servers::engine::config_files::staged_path;
 use crate::servers::engine::lame_duck;
 use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
 use crate::servers::engine::version::runs_different_binary;
-use crate::servers::supervisor::ChildProcessControlRequest;
 use crate::servers::witness;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 

@@ -11,6 +11,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::streams::format_name_list;
+use forest_host::supervisor::ChildProcessControlRequest;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::mover::{ReplicaGoals, ReplicaMoverOptions};
@@ -30,7 +31,6 @@ use crate::reconciler::steps::blocking::run_blocking;
 use crate::servers::engine::files;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nimsforest::watched_subjects::watched_subjects;
-use crate::servers::supervisor::ChildProcessControlRequest;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not

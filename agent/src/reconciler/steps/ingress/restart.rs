@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use forest_basics::wait::Poller;
 use forest_core::signed_document::ExternalClientSettings;
+use forest_host::supervisor::ChildProcessControlRequest;
 use futures::future::join_all;
 
 use super::IngressServerReconcileStep;
@@ -15,7 +16,6 @@ use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::node::ObservedShare;
 use crate::servers::engine::lame_duck;
 use crate::servers::ingress::drain::drain_clients;
-use crate::servers::supervisor::ChildProcessControlRequest;
 
 /// Time that clients get to finish their requests and move, after the server has announced lame duck mode.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);

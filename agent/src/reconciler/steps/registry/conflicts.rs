@@ -8,12 +8,12 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::output::AgentIdentity;
 use forest_core::registry::{self, NodeLivenessResults, RegistryNodeEntry};
+use forest_host::instance_id;
 use futures::StreamExt;
 
 use super::NodeRegistrar;
 use super::duplicate_id::DuplicateNodeIdDetector;
 use crate::agent_client;
-use crate::host::instance_id;
 use crate::host::opened_share::OpenedShare;
 use crate::node::{NodeAddresses, ObservedEngine, ObservedShare};
 

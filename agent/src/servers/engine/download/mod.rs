@@ -12,12 +12,12 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_basics::reason::Reason;
+use forest_host::atomic_file::{self, AtomicFile, FileError};
 use reqwest::{Client, Response, StatusCode, redirect};
 use tokio::sync::mpsc;
 use url::Url;
 
 use crate::config::BinaryDownloadUrlAndDigest;
-use crate::host::atomic_file::{self, AtomicFile, FileError};
 
 /// Size limit and timeouts of a download.
 #[derive(Debug, Clone, Copy)]

@@ -2,10 +2,10 @@
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::supervisor::{ChildLogLineRetentionClass, RetainedLogLine};
 
 use crate::servers::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};
 use crate::servers::log_line::has_message;
-use crate::servers::supervisor::{ChildLogLineRetentionClass, RetainedLogLine};
 
 /// Prefix with which NimsForest marks non-fatal errors.
 const WARNING_PREFIX: &str = "⚠\u{fe0f}";

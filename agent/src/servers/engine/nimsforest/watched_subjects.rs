@@ -8,12 +8,12 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 pub use forest_core::streams::BUILT_IN_SUBJECTS;
+use forest_host::engine_dir::{EngineOwnedDir, if_exists};
+use forest_host::supervisor::ChildCommand;
 use forest_shared_file::safe_open::open_configured;
 use serde::Deserialize;
 
 use super::stream_names::RIVER_SUBJECTS;
-use crate::host::engine_dir::{EngineOwnedDir, if_exists};
-use crate::servers::supervisor::ChildCommand;
 
 /// The variable that names NimsForest's configuration file.
 const CONFIG_VARIABLE: &str = "FOREST_CONFIG";

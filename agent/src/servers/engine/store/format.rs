@@ -7,9 +7,9 @@ use std::path::Path;
 use forest_basics::fault::Fault;
 use forest_basics::version::NatsVersion;
 use forest_core::account::qualify;
+use forest_host::engine_dir::{EngineOwnedDir, ListingBudget};
 use serde_json::Value;
 
-use crate::host::engine_dir::{EngineOwnedDir, ListingBudget};
 use crate::servers::engine::store;
 
 /// JSON pointer to the JetStream API level that a stream or consumer requires, in its metadata file.

@@ -11,10 +11,9 @@ use std::path::Path;
 use forest_core::account::unqualified;
 use forest_core::nats_monitor::ConsumerInfo;
 use forest_core::streams::{ConsumerSettings, StreamInventory};
+use forest_host::engine_dir::EngineOwnedDir;
 use memchr::memmem;
 use serde_json::{Deserializer, json};
-
-use crate::host::engine_dir::EngineOwnedDir;
 
 /// Limit for the log blocks, and again for the snapshot. The engine chooses their sizes.
 const MAX_BYTES: usize = 32 << 20;

@@ -4,7 +4,7 @@ use crate::servers::engine::nimsforest::NimsforestEngine;
 
 fn launch_spec() -> ServerLaunchSpec {
     ServerLaunchSpec {
-        command: crate::servers::supervisor::ChildCommand::new("/opt/nats-server"),
+        command: forest_host::supervisor::ChildCommand::new("/opt/nats-server"),
         config_path: "/run/nats.conf".into(),
         config: String::new().into(),
         extra_files: Vec::new(),
@@ -13,7 +13,7 @@ fn launch_spec() -> ServerLaunchSpec {
 
 fn launch_digest() -> EngineLaunchConfigHash {
     let settings = crate::host::state_file::tests::settings(std::path::Path::new("/nowhere"));
-    EngineLaunchConfigHash::new(&settings, &crate::servers::supervisor::ChildCommand::new("/opt/nats-server"))
+    EngineLaunchConfigHash::new(&settings, &forest_host::supervisor::ChildCommand::new("/opt/nats-server"))
 }
 
 fn desired_run(spec: &ServerLaunchSpec) -> DesiredEngine {

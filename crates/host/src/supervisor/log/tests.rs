@@ -10,7 +10,7 @@ use forest_basics::redact::Redactor;
 use super::file::LogFileReadCursor;
 use super::tailer::LogTailer;
 use super::*;
-use crate::servers::supervisor::limits::ChildLogLimits;
+use crate::supervisor::limits::ChildLogLimits;
 
 /// Fixture: a log in a temporary directory, and the lines forwarded from it.
 struct LogFixture {

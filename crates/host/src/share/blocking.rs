@@ -14,7 +14,7 @@ use super::dir::ShareDirError;
 use super::errno;
 use super::mounter::MountSyscalls;
 use super::mountinfo::MountinfoEntry;
-use crate::config::ShareSettings;
+use super::settings::ShareSettings;
 
 pub(super) enum ShareMountState {
     Absent,

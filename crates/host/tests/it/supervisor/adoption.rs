@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::time::Duration;
 
-use forest_agent::testing::supervisor::{ChildProcessControlRequest, ChildProcessStatus};
+use forest_host::supervisor::{ChildProcessControlRequest, ChildProcessStatus};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -21,8 +21,8 @@ use tokio::sync::oneshot;
 use super::command::ChildCommand;
 use super::pid_records::{ChildPidFileEntry, PidRecordStore, PidWithStartTime};
 use super::{env_marker, log, process, spawn_lock};
-use crate::host::service_user::ServiceUser;
-use crate::host::signals::with_signals_unblocked;
+use crate::service_user::ServiceUser;
+use crate::signals::with_signals_unblocked;
 
 /// Variables that name the directories in which a program may write its own files. The agent's private `/tmp` is
 /// removed when the agent stops.

@@ -6,7 +6,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 
-use crate::host::atomic_file::{SecretFileError, read_secret_file};
+use crate::atomic_file::{SecretFileError, read_secret_file};
 
 /// Maximum password length that cifs accepts, in bytes.
 const MAX_PASSWORD_BYTES: usize = 512;

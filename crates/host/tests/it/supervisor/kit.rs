@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use forest_agent::testing::supervisor::{
+use forest_basics::testing::write_script;
+use forest_basics::wait::Poller;
+use forest_host::supervisor::{
     ChildCommand, ChildProcessPhase, ChildProcessStatus, ChildProcessSupervisorHandle, SupervisorFactory,
     SupervisorLimits,
 };
-use forest_basics::testing::write_script;
-use forest_basics::wait::Poller;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Timeout after which a test counts as hung.

@@ -7,8 +7,10 @@ use std::io;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use crate::host::atomic_file::{FileError, write_atomic};
-use crate::host::state_file::StateFileKind;
+use crate::atomic_file::{FileError, write_atomic};
+
+/// The name of the file in `state_dir` that holds the id.
+pub const INSTANCE_ID_FILE: &str = "instance";
 
 /// Returns the instance id stored in `state_dir` (16 hexadecimal digits). If there is no valid id, creates one durably
 /// with mode 0600 if `may_create` is set, and returns `None` otherwise.
@@ -16,7 +18,7 @@ use crate::host::state_file::StateFileKind;
 /// # Errors
 /// Fails if the file exists but cannot be read, or if a new id cannot be written.
 pub fn load_or_create(state_dir: &Path, may_create: bool) -> Result<Option<String>, FileError> {
-    let path = state_dir.join(StateFileKind::InstanceId.name());
+    let path = state_dir.join(INSTANCE_ID_FILE);
     match std::fs::read_to_string(&path) {
         Ok(text) if is_valid_id(text.trim()) => return Ok(Some(text.trim().to_owned())),
         Ok(_) => tracing::warn!(path = %path.display(), "ignoring corrupt instance id file"),

@@ -13,7 +13,7 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use rustix::mount::MountFlags;
 
-use crate::config::ShareSettings;
+use super::settings::ShareSettings;
 
 /// Default SMB port, used unless the options contain `port=`.
 const SMB_PORT: u16 = 445;

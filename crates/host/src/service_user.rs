@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
-use crate::host::engine_dir::{EngineOwnedDir, FileOwner};
+use crate::engine_dir::{EngineOwnedDir, FileOwner};
 
 /// Name of the service user that `install` creates.
 pub const SERVICE_USER_NAME: &str = "nimsforest";

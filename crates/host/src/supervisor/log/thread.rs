@@ -14,9 +14,9 @@ use tokio::sync::{oneshot, watch};
 use super::file::LogFileReadCursor;
 use super::tailer::{LogTailer, READ_CHUNK_BYTES};
 use super::{ChildLogFilter, ChildProcessLogSummary, LineSink, LogTailerHandle};
-use crate::host::aligned_timer::{IDLE_RECHECK_INTERVAL, next_aligned_tick};
-use crate::host::file_events::FileChangeSubscriber;
-use crate::servers::supervisor::limits::ChildLogLimits;
+use crate::aligned_timer::{IDLE_RECHECK_INTERVAL, next_aligned_tick};
+use crate::file_events::FileChangeSubscriber;
+use crate::supervisor::limits::ChildLogLimits;
 
 /// Bytes per poll above which a log is polled faster.
 const FAST_POLL_BYTES_THRESHOLD: u64 = READ_CHUNK_BYTES as u64;
@@ -28,7 +28,7 @@ const IDLE_DELAY: Duration = Duration::from_secs(30);
 
 /// Handle of the thread that tails the children's logs. The thread exits when all handles and logs have been dropped.
 #[derive(Debug, Clone)]
-pub(in crate::servers::supervisor) struct LogThread {
+pub(in crate::supervisor) struct LogThread {
     commands: mpsc::Sender<LogTailerThreadCommand>,
 }
 
@@ -48,14 +48,14 @@ pub(super) enum LogSyncOrCloseRequest {
 }
 
 impl LogThread {
-    pub(in crate::servers::supervisor) fn start() -> io::Result<Self> {
+    pub(in crate::supervisor) fn start() -> io::Result<Self> {
         let (commands, inbox) = mpsc::channel();
         std::thread::Builder::new().name("child-logs".to_owned()).spawn(move || run_log_thread(&inbox))?;
         Ok(Self { commands })
     }
 
     /// Starts tailing the log at `path` into `sink`.
-    pub(in crate::servers::supervisor) fn tail(
+    pub(in crate::supervisor) fn tail(
         &self,
         path: PathBuf,
         limits: ChildLogLimits,

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-use crate::host::atomic_file::{self, FileError};
+use crate::atomic_file::{self, FileError};
 
 /// The persisted pid record of one child process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

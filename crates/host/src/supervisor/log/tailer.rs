@@ -15,8 +15,8 @@ use super::{
     ChildLogFilter, ChildLogLineRetentionClass, ChildProcessLogSummary, LineSink, RetainedLogLine,
     RetainedRunLog,
 };
-use crate::host::log_repeats::RepeatedLogFilter;
-use crate::servers::supervisor::limits::ChildLogLimits;
+use crate::log_repeats::RepeatedLogFilter;
+use crate::supervisor::limits::ChildLogLimits;
 
 /// Number of bytes that are read from the end of a flooded or newly opened log.
 pub(super) const READ_CHUNK_BYTES: usize = 64 << 10;

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::RetainedRunLog;
-use crate::host::atomic_file::{self, FileError};
-use crate::host::engine_dir::if_exists;
+use crate::atomic_file::{self, FileError};
+use crate::engine_dir::if_exists;
 
 /// An open log file and its read offset.
 #[derive(Debug)]
@@ -145,7 +145,7 @@ impl LogFileReadCursor {
 }
 
 /// Opens the log at `path` for reading and appending. Creates the file and its directory if necessary.
-pub(in crate::servers::supervisor) fn open_or_create(path: &Path) -> io::Result<File> {
+pub(in crate::supervisor) fn open_or_create(path: &Path) -> io::Result<File> {
     open_creating_dir(path, OpenOptions::new().read(true).append(true).create(true).mode(0o600))
 }
 

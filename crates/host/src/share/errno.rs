@@ -8,7 +8,7 @@ use rustix::io::Errno;
 
 use super::cifs;
 use super::mountinfo::MountinfoEntry;
-use crate::config::ShareSettings;
+use super::settings::ShareSettings;
 
 /// Returns the fault for a `mount(2)` of `share` from `address` that failed with `errno`.
 ///

@@ -21,7 +21,7 @@ use forest_shared_file::safe_open::{self, FileReadRefusalReason};
 use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, Uid};
 use rustix::io::Errno;
 
-use crate::host::atomic_file::{self, FileError};
+use crate::atomic_file::{self, FileError};
 
 /// Maximum size in bytes of a file that is read into memory. The largest is a stream's configuration, which arrives in
 /// a single message.

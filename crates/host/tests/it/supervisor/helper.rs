@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use forest_agent::testing::supervisor::ChildProcessControlRequest;
+use forest_host::supervisor::ChildProcessControlRequest;
 
 use super::kit::{ChildProcessFixture, supervise, wait_for, wait_until_running};
 
@@ -60,7 +60,7 @@ async fn agent() {
     };
     let dir = Path::new(&dir);
     let handle = supervise(dir);
-    let command = forest_agent::testing::supervisor::ChildCommand::new(dir.join("script")).cwd(dir);
+    let command = forest_host::supervisor::ChildCommand::new(dir.join("script")).cwd(dir);
     handle.set_desired(ChildProcessControlRequest::Run(command));
     let pid = wait_until_running(&handle).await;
     println!("@{pid}");

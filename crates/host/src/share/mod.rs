@@ -23,6 +23,7 @@ mod mounter;
 pub mod mountinfo;
 mod password;
 mod resolve;
+mod settings;
 
 pub use blocking::ShareProbeResult;
 pub use cifs::CifsMountArgs;
@@ -30,3 +31,4 @@ pub use dir::{ShareDir, ShareDirError};
 pub use mount::{ShareMountStep, ShareTimeouts};
 pub use mounter::{KernelMounter, MountSyscalls};
 pub use resolve::HostResolver;
+pub use settings::ShareSettings;

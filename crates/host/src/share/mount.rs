@@ -21,8 +21,8 @@ use super::io_worker::{IoWorker, IoWorkerError};
 use super::mounter::{KernelMounter, MountSyscalls};
 use super::mountinfo::MountinfoEntry;
 use super::resolve::{self, HostResolver, SystemResolver};
+use super::settings::ShareSettings;
 use super::{errno, password};
-use crate::config::ShareSettings;
 
 /// Timeouts for probing, resolving and mounting the share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use sha2::{Digest, Sha256};
 
-use crate::host::service_user::ServiceUser;
+use crate::service_user::ServiceUser;
 
 /// The only variables that child processes inherit from the agent's environment.
 const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];

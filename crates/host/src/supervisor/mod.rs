@@ -37,7 +37,9 @@ use forest_basics::reason::Reason;
 pub use self::command::{ChildCommand, inherited_env};
 pub use self::handle::ChildProcessSupervisorHandle;
 pub use self::limits::{ChildLogLimits, SupervisorLimits};
-pub use self::log::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
+pub use self::log::{
+    CHILD_OUTPUT_TARGET, ChildLogFilter, ChildLogLineRetentionClass, LOG_DIR, RetainedLogLine, RetainedRunLog,
+};
 pub use self::request::ChildProcessControlRequest;
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};
 pub use self::status::{ChildProcessPhase, ChildProcessStatus};
@@ -49,8 +51,10 @@ use self::log::LogThread;
 use self::pid_records::PidRecordStore;
 use self::spawn::ProcessSpawner;
 use self::task::SupervisorDeps;
-use crate::host::atomic_file::{FileError, create_private_dir};
-use crate::host::state_file::StateFileKind;
+use crate::atomic_file::{FileError, create_private_dir};
+
+/// The name of the file in `runtime_dir` from which the next agent adopts the child processes.
+pub const PID_RECORDS_FILE: &str = "children.json";
 
 /// Resources shared by all child processes of one agent. Created once. The spawner thread and the log thread run as
 /// long as this value or any of its supervisors exists.
@@ -74,10 +78,10 @@ impl SupervisorFactory {
     pub fn open(state_dir: &Path, runtime_dir: &Path, env: Vec<(OsString, OsString)>) -> Result<Self, Fault> {
         let to_fault = |err: FileError| Fault::new(Reason::StateDir, format_chain(&err));
         // A child process's output may contain secrets.
-        create_private_dir(&state_dir.join(StateFileKind::Logs.name())).map_err(to_fault)?;
-        let instance = crate::host::instance_id::load_or_create(state_dir, true).map_err(to_fault)?;
-        let records = Arc::new(PidRecordStore::open(runtime_dir.join(StateFileKind::PidRecords.name())));
-        let spawn_lock_path = runtime_dir.join(StateFileKind::PidRecords.name()).with_extension("lock");
+        create_private_dir(&state_dir.join(LOG_DIR)).map_err(to_fault)?;
+        let instance = crate::instance_id::load_or_create(state_dir, true).map_err(to_fault)?;
+        let records = Arc::new(PidRecordStore::open(runtime_dir.join(PID_RECORDS_FILE)));
+        let spawn_lock_path = runtime_dir.join(PID_RECORDS_FILE).with_extension("lock");
         let spawner = ProcessSpawner::start(Arc::clone(&records), spawn_lock_path.clone(), env);
         Ok(Self {
             state_dir: state_dir.to_owned(),

@@ -3,10 +3,10 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use forest_agent::testing::supervisor::{
+use forest_basics::testing::write_script;
+use forest_host::supervisor::{
     ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, SpawnErrorKind,
 };
-use forest_basics::testing::write_script;
 
 use super::kit::{
     ChildProcessFixture, LONG_RUNNING_SCRIPT, eventually, is_alive, wait_for, wait_until_running,

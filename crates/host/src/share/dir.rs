@@ -16,7 +16,7 @@ use rustix::io::Errno;
 
 use super::errno;
 use super::mountinfo::{self, MountinfoEntry};
-use crate::host::atomic_file::create_private_dir;
+use crate::atomic_file::create_private_dir;
 
 const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 

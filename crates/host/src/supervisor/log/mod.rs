@@ -24,8 +24,12 @@ pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLi
 pub(super) use self::thread::LogThread;
 
 use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
-use crate::host::state_file::StateFileKind;
-use crate::logging::CHILD_OUTPUT_TARGET;
+
+/// The name of the directory in `state_dir` that holds the children's logs.
+pub const LOG_DIR: &str = "log";
+
+/// The target of the events that forward a line of a child's log. Their only field is `child`.
+pub const CHILD_OUTPUT_TARGET: &str = "engine";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ChildProcessLogSummary {
@@ -53,7 +57,7 @@ pub(super) fn tracing_sink(child: &str, level_of: fn(&str) -> Level) -> LineSink
 }
 
 pub(super) fn path(state_dir: &Path, name: &str) -> PathBuf {
-    state_dir.join(StateFileKind::Logs.name()).join(format!("{name}.log"))
+    state_dir.join(LOG_DIR).join(format!("{name}.log"))
 }
 
 /// Handle of a tailed log. Dropping it polls the file once more, saves the position and stops tailing.

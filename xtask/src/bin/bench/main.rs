@@ -6,7 +6,6 @@ mod bare;
 mod build;
 mod declarations;
 mod failover;
-mod headline;
 mod lifecycle;
 mod maintenance;
 mod many_streams;
@@ -14,6 +13,7 @@ mod recovery;
 mod register;
 mod scale;
 mod ssh_latency;
+mod throughput;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -39,7 +39,6 @@ type BenchmarkFn = fn() -> anyhow::Result<()>;
 /// Runs the named benchmarks, or all of them if `names` is empty.
 fn run(names: &[String]) -> anyhow::Result<()> {
     let benchmarks: [(&str, BenchmarkFn); _] = [
-        ("headline", headline::run),
         ("scale", scale::run),
         ("replicated-streams", many_streams::run_replicated),
         ("declared-streams", many_streams::run_declared),
@@ -49,6 +48,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("lifecycle/freeze", maintenance::run_freeze),
         ("lifecycle/upgrade", maintenance::run_upgrade),
         ("lifecycle/gaps", lifecycle::run),
+        ("throughput", throughput::run),
         ("backup", backup::run_large),
         ("backup-incremental", backup::run_incremental),
         ("backup-buckets", backup::run_buckets),

@@ -47,7 +47,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
 }
 
 /// Returns the time in which all nodes register with the program `agent`.
-pub(crate) fn time_agents(agent: &Path) -> anyhow::Result<Duration> {
+fn time_agents(agent: &Path) -> anyhow::Result<Duration> {
     time_round(|fixture, node| {
         let mut command = Command::new(agent);
         command.arg("register").arg("--config").arg(fixture.write_config(node)?);
@@ -56,7 +56,7 @@ pub(crate) fn time_agents(agent: &Path) -> anyhow::Result<Duration> {
 }
 
 /// Returns the time in which all nodes register with the script.
-pub(crate) fn time_scripts() -> anyhow::Result<Duration> {
+fn time_scripts() -> anyhow::Result<Duration> {
     time_round(|fixture, node| {
         let mut command = Command::new("sh");
         command.args(["-c", BASELINE_SCRIPT, "baseline"]).arg(fixture.registry_path());

@@ -5,7 +5,7 @@
 //! takes minutes, and because the stalls follow timers.
 
 mod clients;
-mod reference;
+pub(crate) mod reference;
 
 use std::path::Path;
 use std::time::Duration;
@@ -42,8 +42,10 @@ pub(crate) fn run_restart() -> anyhow::Result<()> {
         let clients = measurement.clients.iter().filter(|client| client.settings == settings);
         longest(clients, |client| client.worker_stall)
     };
-    let label = "worker's stall, printed code against the reference with defaults";
-    print_ratio(label, stall(&forest, PRINTED), stall(&reference, DEFAULTS), 0.1);
+    for settings in [PRINTED, DEFAULTS] {
+        let (measured, baseline) = (stall(&forest, settings), stall(&reference, settings));
+        println!("  worker's stall with {settings} settings: {measured:.1?}, reference {baseline:.1?}");
+    }
     print_ratio("rolling restart, against the reference", forest.duration, reference.duration, 0.25);
     Ok(())
 }
@@ -92,7 +94,10 @@ pub(crate) fn run_upgrade() -> anyhow::Result<()> {
 }
 
 /// Plants a forest with the default sync policy, and returns it with the output of `user show` for its external user.
-fn plant(build: &BenchmarkedBinaries, server: &Path) -> anyhow::Result<(BenchmarkCliSandbox, Value)> {
+pub(crate) fn plant(
+    build: &BenchmarkedBinaries,
+    server: &Path,
+) -> anyhow::Result<(BenchmarkCliSandbox, Value)> {
     let spec = json!({
         "name": "bench",
         "provider": "local",

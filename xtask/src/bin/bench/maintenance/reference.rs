@@ -23,15 +23,15 @@ const ADDRESSES: [Ipv4Addr; NODES] =
 const ROLL_PAUSE: Duration = Duration::from_secs(2);
 
 /// A healthy cluster, whose servers are killed on drop.
-pub(super) struct ReferenceCluster {
+pub(crate) struct ReferenceCluster {
     servers: Vec<RunningCommand>,
     /// The URLs and files of its user, as `morpheus user show` would print them.
-    pub(super) login: Value,
+    pub(crate) login: Value,
     dir: TempDir,
 }
 
 impl ReferenceCluster {
-    pub(super) fn start() -> anyhow::Result<Self> {
+    pub(crate) fn start() -> anyhow::Result<Self> {
         let dir = TempDir::new()?;
         let ca = ExternalCa::create(dir.path());
         let key = nkeys::KeyPair::new_user();

@@ -41,6 +41,8 @@ fn example_specs_parse_and_match_the_schema_unless_a_key_is_wrong() {
     let validator = jsonschema::validator_for(find_schema("spec").unwrap().as_value()).unwrap();
     let mut examples = files();
     examples.retain(|file| file.starts_with("examples/") && file.ends_with(".yaml"));
+    // A forest.yaml is NimsForest's own configuration, and not a spec.
+    examples.retain(|file| !file.ends_with("/forest.yaml"));
     assert!(!examples.is_empty());
     for file in examples {
         let exported =

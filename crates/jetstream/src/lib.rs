@@ -22,4 +22,5 @@ pub mod snapshot;
 pub mod source_position;
 mod stream_fields;
 pub mod system;
+mod time_search;
 pub mod verify;

@@ -6,8 +6,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsResult};
+use crate::error::NatsResult;
 use crate::snapshot::SubjectPager;
+use crate::time_search::find_start_after;
 
 /// Says how many messages the limit `key` of `desired` removes from `stream`. Returns `None` if it removes none.
 pub(super) async fn describe_trimming(
@@ -27,16 +28,13 @@ pub(super) async fn describe_trimming(
         "max_age" => {
             let cutoff =
                 Timestamp::now().checked_sub(SignedDuration::from_nanos(desired.max_age)).unwrap_or_default();
+            let start = find_start_after(nats, stream, state.into(), cutoff).await?;
+            let older = start.saturating_sub(state.first_seq).min(state.messages);
+
             // Sequence numbers count the messages only if none between them has been deleted.
             let has_gaps = state.last_seq.saturating_sub(state.first_seq) >= state.messages;
-            match nats.stream_request("STREAM.MSG.GET", stream, None, &json!({"start_time": cutoff})).await {
-                Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => ("the age", "", state.messages),
-                reply => {
-                    let older =
-                        reply?["message"]["seq"].as_u64().unwrap_or_default().saturating_sub(state.first_seq);
-                    ("the age", if has_gaps { "up to " } else { "" }, older.min(state.messages))
-                }
-            }
+            let is_exact = !has_gaps || start > state.last_seq;
+            ("the age", if is_exact { "" } else { "up to " }, older)
         }
         "max_msgs_per_subject" => {
             let excess = sum_over_subjects(nats, stream, |_, count| count.saturating_sub(limit)).await?;

@@ -1,9 +1,12 @@
 //! Streams, consumers and buckets in the spec.
 
+use std::time::Instant;
+
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::run_with_timeout;
 use forest_tests::nats;
 use forest_tests::node::node_builder;
+use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, planned_subjects};
@@ -206,4 +209,28 @@ fn plan_refuses_a_spec_that_the_nodes_could_not_read() {
         let error = cli.apply_error(&format!("name: grove\n{keys}"), &["--dry-run"]);
         assert!(error["message"].as_str().unwrap().contains(cause), "{error:#}");
     }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn lower_max_age_counts_only_the_older_messages_of_a_stream_with_gaps() {
+    let mut cli = LocalForestCliFixture::new();
+    cli.engine = nats::nimsforest_embedded();
+    cli.apply_expecting("applied", &spec("duplicate_window: 1s"), &[]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+
+    // The plan reads the clock by itself, so it gets a wide interval in which only the first message is too old.
+    client.publish_numbered("orders.new", 1);
+    let published_at = Instant::now();
+    wait_for_value("the first message is old", || published_at.elapsed().as_secs(), |age| *age >= 30);
+    client.publish_numbered("orders.new", 9);
+    for seq in [5, 6] {
+        client.request("STREAM.MSG.DELETE.ORDERS", &json!({"seq": seq}));
+    }
+
+    let refusal = cli.apply_expecting("refused", &spec("duplicate_window: 1s, max_age: 30s"), &[]);
+
+    assert!(refusal["streams"].to_string().contains("removes up to 1 of 8 messages"), "{refusal:#}");
+    cli.apply_expecting("applied", &spec("duplicate_window: 1s, max_age: 1d"), &[]);
+    client.publish_numbered("orders.new", 1);
 }

@@ -7,11 +7,10 @@ use forest_core::streams::restore::{DisplacedMessages, RestorePlan, StreamRestor
 use forest_core::streams::{InventoryStream, StreamContents, StreamInventory};
 use futures::StreamExt as _;
 use jiff::Timestamp;
-use serde_json::json;
 
 use crate::client::NatsClient;
-use crate::error::NatsApiErrorKind;
 use crate::snapshot::StreamBackupRecord;
+use crate::time_search::find_start_after;
 
 /// Each search holds one whole message in memory.
 const MAX_CONCURRENT_SEARCHES: usize = 8;
@@ -54,41 +53,11 @@ async fn count(
 
     // A restore may be the cure for a stream that does not respond, so that must not fail the plan.
     if live.replication.leader.is_some()
-        && let Some(start) = find_start_after(nats, &live.name, contents, time).await
+        && let Ok(start) = find_start_after(nats, &live.name, contents, time).await
     {
         return Some(count_from(contents, start));
     }
     Some(DisplacedMessages { total, newer: total, is_exact: false })
-}
-
-/// Returns the lowest sequence from which `stream` has only messages after `time`, or `None` if a request fails.
-///
-/// The request's own `start_time` returns the wrong message of a stream with gaps in 2.12.3, which NimsForest embeds (see
-/// `findings/nats-server-skips-messages-when-it-searches-by-time.sh`).
-async fn find_start_after(
-    nats: &NatsClient,
-    stream: &str,
-    contents: StreamContents,
-    time: Timestamp,
-) -> Option<u64> {
-    let mut low = contents.first_seq;
-    let mut high = contents.last_seq.saturating_add(1);
-    while low < high {
-        let middle = low.midpoint(high);
-        let request = json!({"seq": middle, "next_by_subj": ">"});
-        let is_newer = match nats.stream_request("STREAM.MSG.GET", stream, None, &request).await {
-            Ok(response) => response["message"]["time"].as_str()?.parse::<Timestamp>().ok()? > time,
-            Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => true,
-            Err(_) => return None,
-        };
-
-        if is_newer {
-            high = middle;
-        } else {
-            low = middle + 1;
-        }
-    }
-    Some(low)
 }
 
 /// Counts the messages from the sequence `start` on as newer.

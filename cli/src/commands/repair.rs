@@ -109,7 +109,7 @@ impl RepairForestArgs {
         let has_lost_store = change.observed.drift.iter().any(|drift| !drift.without_store.is_empty());
         let mut report = change.run().await?;
 
-        // A second plan may make a short replica lead a consumer, which would skip the messages and hide their absence.
+        // A second plan may make a short replica lead a consumer, which would skip the missing messages.
         if has_lost_store
             && !is_complete
             && report.has_succeeded()

@@ -1,5 +1,5 @@
 //! Gathers the forest's stream inventory ([`forest_core::streams`]) and monitors it for problems. It changes only
-//! streams whose leader is a suspect replica or has stopped reading its origins, and every request has a timeout.
+//! the leaders that may lack messages or have stopped reading their origins, and every request has a timeout.
 
 mod backlogs;
 mod backup_search;

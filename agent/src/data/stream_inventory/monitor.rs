@@ -227,10 +227,15 @@ pub async fn run_stream_monitor(
                 _ => pause_after(started_at.elapsed()),
             };
 
-            suspects.observe(&inventory);
+            suspects.observe(&inventory, indicators.is_command_running);
             let stalled = find_stalled(&inventory);
             let mut report = monitor.assess(inventory, responses).await;
             interval = monitor.interval_after(&report).saturating_sub(pause);
+            if suspects.may_reveal_gap() {
+                report.unconfirmed.push(Reason::StreamDiverged.into());
+                report.settling = true;
+                interval = Duration::ZERO;
+            }
 
             for caller in callers {
                 // The caller may have disconnected.

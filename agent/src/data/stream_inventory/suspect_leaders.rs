@@ -2,10 +2,12 @@
 //!
 //! The server builds new replicas without asking the agent, for example when a node joins, and always copies the
 //! leader's. Only a change of leader keeps it from copying the damage.
+//!
+//! The consumers of an interest stream also leave a replica that only may have a gap, because their counts would hide it.
 
 use std::collections::BTreeMap;
 
-use forest_core::streams::{InventoryStream, StreamInventory};
+use forest_core::streams::{ConsumerLeaderTracker, InventoryStream, LeaderTransfer, StreamInventory};
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::source_position::SourcePinOutcome;
 
@@ -18,10 +20,12 @@ pub(super) struct SuspectLeaderGuard {
     diverged: BTreeMap<String, InventoryStream>,
     /// The new leader for each stream that needs one.
     transfers: Vec<(String, String)>,
+    consumers: ConsumerLeaderTracker,
+    consumer_transfers: Vec<LeaderTransfer>,
 }
 
 impl SuspectLeaderGuard {
-    pub(super) fn observe(&mut self, inventory: &StreamInventory) {
+    pub(super) fn observe(&mut self, inventory: &StreamInventory, is_command_running: bool) {
         let is_diverged = |stream: &&InventoryStream| !stream.suspect_replicas().is_empty();
         let diverged = inventory.streams.iter().filter(is_diverged);
         let transfers = diverged.clone().filter_map(|stream| {
@@ -30,6 +34,17 @@ impl SuspectLeaderGuard {
         });
         self.transfers = transfers.collect();
         self.diverged = diverged.map(|stream| (stream.name.clone(), stream.clone())).collect();
+
+        self.consumer_transfers = self.consumers.observe(inventory);
+        // A command may be draining the very node that has the fullest replica.
+        if is_command_running {
+            self.consumer_transfers.clear();
+        }
+    }
+
+    /// Returns whether a consumer is about to get another leader, whose count may reveal a gap.
+    pub(super) fn may_reveal_gap(&self) -> bool {
+        !self.consumer_transfers.is_empty()
     }
 
     /// Requests the transfers that the last inventory called for. One that fails is requested again after the next.
@@ -44,6 +59,30 @@ impl SuspectLeaderGuard {
                 Err(err) => tracing::debug!(?stream, "failed to replace a suspect stream leader: {err}"),
             }
         }
+
+        if let Err(err) = self.transfer_consumer_leaders(gatherer).await {
+            tracing::debug!("failed to move a consumer's leader to a fuller replica: {err}");
+        }
+    }
+
+    /// Stops at the first failure, because a timeout for each of many consumers would hold up the monitoring.
+    async fn transfer_consumer_leaders(&mut self, gatherer: &StreamInventoryGatherer) -> NatsResult<()> {
+        let transfers = std::mem::take(&mut self.consumer_transfers);
+        if transfers.is_empty() {
+            return Ok(());
+        }
+
+        let nats = gatherer.connect().await?;
+        for LeaderTransfer { stream, consumer, to } in transfers {
+            let consumer = consumer.as_deref();
+            nats.transfer_leadership(&stream, consumer, &to).await?;
+            tracing::info!(
+                ?stream,
+                consumer,
+                "asked {to} to lead a consumer, because its replica has more messages"
+            );
+        }
+        Ok(())
     }
 }
 

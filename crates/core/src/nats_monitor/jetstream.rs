@@ -593,6 +593,8 @@ pub struct ConsumerInfo {
     pub num_ack_pending: u64,
     /// Number of messages that have not been delivered yet. A follower reports 0.
     pub num_pending: u64,
+    /// Number of pull requests that wait for a message. A follower reports 0.
+    pub num_waiting: u64,
     /// Whether delivery is paused.
     pub paused: bool,
     /// Whether a subscriber is bound to this push consumer.

@@ -33,6 +33,8 @@ impl StreamServerResponses {
 impl StreamInventory {
     /// Marks the replicas that lack messages according to two readings of the servers. The pause between the readings
     /// must be long enough for a follower to apply what its leader has applied.
+    ///
+    /// It also sets the preferred leaders of the consumers of an interest stream whose replicas differ.
     pub fn mark_unequal_counts(&mut self, earlier: &StreamServerResponses, later: &StreamServerResponses) {
         let earlier = earlier.reports_by_stream();
         let later = later.reports_by_stream();
@@ -48,13 +50,22 @@ impl StreamInventory {
 
             let replicas = &mut stream.replication.replicas;
             let all: Vec<_> = replicas.iter().filter_map(|replica| read_twice(&replica.node_id)).collect();
+            let mut fullest = Vec::new();
+            let mut has_shorter_replica = false;
             for replica in replicas {
-                if let Some(own) = read_twice(&replica.node_id)
-                    && all.iter().any(|other| own.lacks_messages_of(other, newest_seq))
-                    && (!is_interest_stream || own.most_messages(newest_seq) < needed())
-                {
-                    replica.suspicion.get_or_insert(ReplicaSuspicion::MessageCount);
+                let Some(own) = read_twice(&replica.node_id) else { continue };
+                if all.iter().any(|other| own.lacks_messages_of(other, newest_seq)) {
+                    has_shorter_replica = true;
+                    if !is_interest_stream || own.most_messages(newest_seq) < needed() {
+                        replica.suspicion.get_or_insert(ReplicaSuspicion::MessageCount);
+                    }
+                } else if own.later.last_seq >= newest_seq && replica.suspicion.is_none() {
+                    fullest.push(replica.node_id.clone());
                 }
+            }
+
+            if has_shorter_replica {
+                stream.prefer_consumer_leaders(&fullest, [earlier, later]);
             }
         }
     }

@@ -27,6 +27,7 @@ pub(super) fn count_needed_messages(replicas: &BTreeMap<&str, &StreamDetail>) ->
     }
 
     // The leader counts in its own replica, which may be the damaged one. Without a filter, the others can be counted too.
+    // With one, the consumer has to get another leader (see `consumer_leaders.rs`).
     let backlogs = consumers.iter().map(|consumer| (consumer.backlog(), consumer.config.selected_subjects()));
     let mut needed = sum_disjoint_backlogs(backlogs.collect());
     for consumer in consumers {

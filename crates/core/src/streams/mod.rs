@@ -7,6 +7,7 @@
 pub(crate) mod backlog;
 mod build;
 mod compare;
+mod consumer_leaders;
 mod copy_progress;
 pub mod declared;
 mod divergence;
@@ -39,6 +40,7 @@ use serde::{Deserialize, Serialize};
 pub use backlog::{BacklogTracker, MqttSessionKind, StuckBacklog};
 pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
+pub use consumer_leaders::ConsumerLeaderTracker;
 pub use copy_progress::CopyProgress;
 pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
@@ -426,6 +428,10 @@ pub struct ReplicationState {
     /// The name of a stream's Raft group, which even a single replica has. Scaling the stream can change it.
     #[serde(skip)]
     pub raft_group: Option<String>,
+    /// The nodes that should lead this consumer of an interest stream, because the stream's other replicas may lack
+    /// messages that it needs. It is empty if any node may lead.
+    #[serde(skip)]
+    pub preferred_leaders: Vec<String>,
     /// All assigned replicas, including the leader's, sorted by node. Empty if the stream or consumer is offline,
     /// because only the servers that host it reveal where it is.
     pub replicas: Vec<InventoryReplica>,

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! It holds one batch of messages for each replica, whatever the size of the stream. It never reads from an interest or
-//! work-queue stream. Without a repair, its only lasting change is the record of failed replicas in a stream's metadata.
+//! work-queue stream. Without a repair, it only records failed replicas in a stream's metadata, and gives another leader
+//! to a consumer of an interest stream whose leader could hide a gap.
 
 mod reader;
 mod repair;
@@ -26,7 +27,7 @@ use forest_core::streams::verification::{
     DivergenceTally, ReplicaComparison, ReplicaRepairPlan, ReplicaRepairRefusal, ReplicaVerification,
     StreamVerification, VerificationOutcome, VerificationReport,
 };
-use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory};
+use forest_core::streams::{InventoryCompleteness, InventoryConsumer, InventoryStream, StreamInventory};
 use futures::future::try_join_all;
 use reader::{ReplicaReader, TemporaryConsumers};
 
@@ -326,6 +327,8 @@ impl StreamVerifier {
 
     /// Judges the replicas by the latest inventory, or by a later one if traffic may have hidden a gap from it.
     async fn count_replicas(&mut self, name: &str) -> Result<Vec<ReplicaVerification>, StreamVerifyError> {
+        self.move_consumers_to_fuller_replicas(name).await?;
+
         for _ in 0..MAX_RECOUNTS {
             if !self.stream(name)?.may_hide_short_replica() {
                 break;
@@ -334,6 +337,36 @@ impl StreamVerifier {
             self.inventory = self.observer.inventory().await?;
         }
         Ok(self.stream(name)?.judge_by_counts())
+    }
+
+    /// Transfers the leadership of the consumers whose backlogs may be too low, until an inventory shows a gap or has none
+    /// of them left.
+    async fn move_consumers_to_fuller_replicas(&mut self, name: &str) -> Result<(), StreamVerifyError> {
+        let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+        loop {
+            let stream = self.stream(name)?;
+            let is_doubtful = stream.consumers.iter().any(InventoryConsumer::needs_fuller_leader);
+            if !is_doubtful || !stream.suspect_replicas().is_empty() {
+                return Ok(());
+            }
+
+            let mut last_error = String::new();
+            for consumer in &stream.consumers {
+                // A request fails if an agent has just started the same election, so only the next inventory decides.
+                if let Some(successor) = consumer.fuller_successor()
+                    && let Err(err) =
+                        self.nats.transfer_leadership(name, Some(&consumer.name), successor).await
+                {
+                    last_error = format!(" ({err})");
+                    break;
+                }
+            }
+
+            let condition = format!("the fullest replicas lead the consumers{last_error}");
+            self.progress.update(&format!("waiting until {condition}"));
+            poller.pause_or(StreamVerifyError::Stalled(condition)).await?;
+            self.inventory = self.observer.inventory().await?;
+        }
     }
 
     /// Compares the running replicas up to the last message that any of them is known to have.

@@ -481,3 +481,56 @@ fn manual_verification_ends_the_warning_about_an_incomplete_scheduled_one(cli: &
 
     wait_for_value("the warning ends", findings, |text| !text.contains("scheduled_verification_failed"));
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn short_replica_of_an_interest_stream_is_found_although_it_leads_the_filtered_consumer() {
+    const DAMAGED_NODE: &str = "grove-node-3";
+    let forest = VerifiedForest::plant();
+    let read_consumer = || forest.request("CONSUMER.INFO.events.absent", &json!({}));
+    let hide_gap = || {
+        wait_until("the damaged replica leads the consumer", || {
+            let request = json!({"placement": {"preferred": DAMAGED_NODE}});
+            let subject = "CONSUMER.LEADER.STEPDOWN.events.absent";
+            let _: Result<Value, _> = forest.client.run(async |js| js.request(subject, &request).await);
+            (read_consumer()["cluster"]["leader"] == DAMAGED_NODE).then_some(())
+        });
+    };
+
+    // The stream gets interest retention last, because the node's repair would otherwise rebuild the replica.
+    forest.fill(replicated_stream_config("events", 3));
+    let mut consumer = consumer_config("absent", 0, true);
+    consumer["filter_subject"] = "events.new".into();
+    forest.request("CONSUMER.CREATE.events.absent", &json!({"stream_name": "events", "config": consumer}));
+    forest.damage(3, &[("events", BlockDamage::Truncation)]);
+    hide_gap();
+    let mut config = forest.request("STREAM.INFO.events", &json!({}))["config"].take();
+    config["retention"] = "interest".into();
+    forest.request("STREAM.UPDATE.events", &config);
+    forest.wait_for_stream("events", "the retention has changed", |stream| {
+        stream["settings"]["retention"] == "interest"
+    });
+
+    let (code, doctor) = forest.cli.run(&["doctor", "grove"]);
+    let names_the_replica =
+        |finding: &Value| finding["reason"] == "stream_diverged" && finding["nodes"] == json!([DAMAGED_NODE]);
+    assert_eq!(code, Some(4), "{doctor:#}");
+    assert!(doctor["findings"].as_array().unwrap().iter().any(names_the_replica), "{doctor:#}");
+    assert_eq!(read_consumer()["num_pending"], MESSAGES);
+
+    hide_gap();
+    let (_, report) = forest.cli.run(&["stream", "verify", "grove"]);
+    let (outcome, missing) = findings(&report, "events");
+    assert!(outcome == "diverged" && matches!(missing[..], [0, 0, 10..MESSAGES]), "{report:#}");
+
+    hide_gap();
+    forest.cli.run_ok(&["stream", "verify", "grove", "--repair"]);
+
+    forest.client.publish_numbered("events.new", 1);
+    forest.wait_for_stream("events", "all replicas are complete", |stream| {
+        replica_counts(stream) == [MESSAGES + 1; 3]
+    });
+    for sequence in 1..=MESSAGES + 1 {
+        assert_eq!(forest.client.fetch_one("events", "absent").info().unwrap().stream_sequence, sequence);
+    }
+}

@@ -6,7 +6,10 @@ use super::*;
 use crate::nats_monitor::JetStreamMetadata;
 use crate::streams::suspicion::set_failed_replicas;
 use crate::streams::test_inventory;
-use crate::streams::{AssignedStreams, StreamHealthInputs, StreamProblemTracker};
+use crate::streams::{
+    AssignedStreams, BalanceOptions, BalancePlan, ConsumerLeaderTracker, StreamHealthInputs,
+    StreamProblemTracker,
+};
 
 /// The first sequence number, last sequence number and message count of the replicas on `n1`, `n2` and `n3`.
 type ReplicaCounts = [(u64, u64, u64); 3];
@@ -202,4 +205,84 @@ fn repair_is_not_advised_if_only_one_replica_has_all_messages() {
 
     let command = problems[0].remedy("grove", false).command.unwrap();
     assert_eq!(command.arguments, ["stream", "verify", "grove"]);
+}
+
+/// Returns an idle interest stream with three consumers on all nodes, which `leader` leads and describes with `report`.
+fn led_by(leader: &str, messages: [u64; 3], report: &Value) -> StreamInventory {
+    let mut responses = reading(&json!({"retention": "interest"}), messages.map(|count| (1, 10, count)));
+    for (node, server) in &mut responses.servers {
+        let others = ["n1", "n2", "n3"].into_iter().filter(|other| *other != node.as_str());
+        let peers: Vec<_> = others.map(|other| json!({"name": other, "current": true})).collect();
+        for name in ["a", "b", "c"] {
+            let mut consumer = if node == leader { report.clone() } else { json!({}) };
+            consumer["name"] = name.into();
+            consumer["config"] = json!({"durable_name": name, "filter_subject": "I.a"});
+            consumer["cluster"] = json!({"leader": leader, "replicas": peers});
+            let replica = &mut server.account_details[0].stream_detail[0];
+            replica.consumer_detail.push(serde_json::from_value(consumer).unwrap());
+        }
+    }
+
+    let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed([].into()));
+    inventory.mark_unequal_counts(&responses, &responses);
+    inventory
+}
+
+fn successors(tracker: &mut ConsumerLeaderTracker, inventory: &StreamInventory) -> Vec<String> {
+    tracker.observe(inventory).into_iter().map(|transfer| transfer.to).collect()
+}
+
+#[test]
+fn replica_that_hides_its_gap_loses_its_consumers_after_every_election() {
+    let hidden = led_by("n1", [6, 9, 9], &json!({"num_pending": 6}));
+    let revealed = led_by("n2", [6, 9, 9], &json!({"num_pending": 9}));
+    assert_eq!(revealed.streams[0].suspect_replicas(), ["n1"]);
+
+    let mut tracker = ConsumerLeaderTracker::default();
+    for _ in 0..2 {
+        assert_eq!(successors(&mut tracker, &hidden), ["n2"; 3]);
+        assert_eq!(tracker.observe(&revealed), []);
+    }
+}
+
+#[test]
+fn unwanted_message_moves_a_consumer_once_in_each_run_of_a_server() {
+    let mut doubtful = led_by("n1", [5, 5, 6], &json!({"num_pending": 5}));
+    let checked = led_by("n3", [5, 5, 6], &json!({"num_pending": 5}));
+    assert!(checked.streams[0].suspect_replicas().is_empty());
+
+    let mut tracker = ConsumerLeaderTracker::default();
+    assert_eq!(successors(&mut tracker, &doubtful), ["n3"; 3]);
+    assert_eq!(successors(&mut tracker, &doubtful), ["n3"; 3], "a failed transfer is repeated");
+    assert_eq!(tracker.observe(&checked), []);
+    assert_eq!(tracker.observe(&doubtful), []);
+
+    doubtful.streams[0].consumers[0].replication.leader_server_id = Some("restarted".to_owned());
+    assert_eq!(successors(&mut tracker, &doubtful), ["n3"]);
+}
+
+#[test]
+fn consumer_keeps_its_leader_unless_a_gap_may_lie_ahead_of_it() {
+    for (messages, report, successor) in [
+        ([5, 5, 5], json!({"num_pending": 5}), None),
+        ([0, 0, 1], json!({"num_waiting": 1}), None),
+        ([0, 0, 1], json!({"push_bound": true}), None),
+        ([0, 0, 1], json!({"delivered": {"stream_seq": 10}}), None),
+        ([0, 9, 9], json!({}), Some("n2")),
+        ([6, 6, 9], json!({"num_waiting": 1, "num_pending": 6}), Some("n3")),
+    ] {
+        let inventory = led_by("n1", messages, &report);
+        assert_eq!(inventory.streams[0].consumers[0].fuller_successor(), successor, "{messages:?} {report}");
+    }
+}
+
+#[test]
+fn balancing_gives_no_consumer_to_a_shorter_replica() {
+    let count_transfers = |messages| {
+        let inventory = led_by("n3", messages, &json!({"num_pending": 5}));
+        let options = BalanceOptions { leaders_only: true, ..BalanceOptions::default() };
+        BalancePlan::new(&inventory, options).leader_transfers.len()
+    };
+    assert_eq!(count_transfers([5, 5, 5]), 2);
+    assert_eq!(count_transfers([5, 5, 6]), 0);
 }

@@ -25,10 +25,11 @@ pub(super) fn plan<'a>(
     let mut streams = Vec::new();
     let mut consumers = Vec::new();
     for stream in &inventory.streams {
-        let may_lead =
-            |node: &&str| !fixed.contains(&stream.name) && slow_nodes.iter().all(|slow| slow != node);
+        let is_eligible =
+            |node: &str| !fixed.contains(&stream.name) && slow_nodes.iter().all(|slow| slow != node);
         let to_group = |consumer, group: &'a ReplicationState| {
             let observed_leader = group.leader.as_deref()?;
+            let may_lead = |node: &&str| is_eligible(node) && group.accepts_leader(node);
             let candidates: Vec<_> = group.nodes().filter(may_lead).collect();
             let leader = match candidates.first() {
                 Some(&successor) if !may_lead(&observed_leader) => successor,

@@ -20,7 +20,7 @@ use super::output::{print_json, print_sanitized, should_use_colour, styled_table
 use super::{CommandResult, ProcessEnv, block_on, daemon_report, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::node::{ObservedNodeState, RegistrySnapshot};
+use crate::node::{ObservedNodeState, ObservedRegistry};
 use crate::reconciler::steps::{self, ErasedReconcileStep, ReconcileStepSyncStatus, RegistryCache};
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
@@ -112,7 +112,7 @@ async fn predict_steps(
     let versions = BinaryVersionCache::default();
     // Like `run`, fall back to the cached registry if the registry cannot be read.
     let registry =
-        cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
+        cache.registry().map(|registry| Arc::new(ObservedRegistry::new(settings, (*registry).clone(), None)));
     let mut observed = ObservedNodeState::default();
     observed.share.registry = registry;
 

@@ -39,9 +39,8 @@ use crate::nimsforest::store_sync::sync_after_shutdown;
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::node::nimsforest::role::FailoverStatusReceiver;
 use crate::node::{
-    AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot, HealthCheckResult,
-    NodeStatusSnapshot, ObservedNetwork, ObservedNodeState, ObservedShare, ReconcileStatsByStep,
-    RegistrySnapshot,
+    AgentInstanceInfo, CheckResults, ClusterStatus, EngineStatus, HealthCheckResult, NodeStatus,
+    ObservedNetwork, ObservedNodeState, ObservedRegistry, ObservedShare, ReconcileStatsByStep,
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::reconciler::registry_watcher::{RegistryChangeReceiver, RegistryWatcher};
@@ -175,7 +174,7 @@ async fn serve(
     let (webhooks, webhook_port) = NimsforestWebhookRelay::new();
     let status = ServiceStatusSenders::default();
     let outputs = ReconcilerOutputs {
-        snapshots: watch::Sender::new(Arc::new(initial_snapshot(&settings, &status))),
+        status_updates: watch::Sender::new(Arc::new(initial_node_status(&settings, &status))),
         observed: watch::Sender::new(initial_observed_state(&settings, &cache, &status, &webhooks)),
         engine_pid: watch::Sender::new(None),
     };
@@ -214,7 +213,7 @@ async fn serve(
     services.spawn(control::serve(DaemonHandles {
         settings: Arc::clone(&settings),
         process_id: forest_host::instance_id::process_instance_id(),
-        snapshots: outputs.snapshots.subscribe(),
+        status_updates: outputs.status_updates.subscribe(),
         observed: outputs.observed.subscribe(),
         reconcile_requests: Arc::clone(&reconcile_requests),
         full_disk_overrides: Arc::clone(&full_disk_overrides),
@@ -385,7 +384,7 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
     let mut share = ObservedShare {
         registry: cache
             .registry()
-            .map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None))),
+            .map(|registry| Arc::new(ObservedRegistry::new(settings, (*registry).clone(), None))),
         removed_at: cache.cached_removal_time().map(Into::into),
         ..ObservedShare::default()
     };
@@ -393,7 +392,7 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
     share
 }
 
-fn initial_snapshot(settings: &AgentSettings, status: &ServiceStatusSenders) -> NodeStatusSnapshot {
+fn initial_node_status(settings: &AgentSettings, status: &ServiceStatusSenders) -> NodeStatus {
     let now = Instant::now();
     let mut events = event_log::load_events(&settings.state_dir);
     events.push(
@@ -403,7 +402,7 @@ fn initial_snapshot(settings: &AgentSettings, status: &ServiceStatusSenders) -> 
         &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")),
     );
 
-    NodeStatusSnapshot {
+    NodeStatus {
         agent: AgentInstanceInfo {
             forest: settings.forest.clone(),
             node: settings.node.clone(),
@@ -416,14 +415,11 @@ fn initial_snapshot(settings: &AgentSettings, status: &ServiceStatusSenders) -> 
         last_heartbeat: now,
         network: ObservedNetwork::default(),
         step: AgentStep::Starting,
-        engine: EngineStatusSnapshot {
-            properties: EngineProperties::of(settings),
-            ..EngineStatusSnapshot::default()
-        },
+        engine: EngineStatus { properties: EngineProperties::of(settings), ..EngineStatus::default() },
         role: NimsforestRole::None,
         proxy_target: None,
         checks: CheckResults::new(|_| HealthCheckResult::starting()),
-        cluster: ClusterStatusSnapshot::default(),
+        cluster: ClusterStatus::default(),
         boot: None,
         background: status.background.subscribe(),
         binaries: status.digests.subscribe(),

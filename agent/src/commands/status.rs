@@ -172,12 +172,13 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::health::{HttpCallerTrustLevel, build_report, test_snapshot};
+    use crate::health::{HttpCallerTrustLevel, build_report, test_node_status};
 
     #[test]
     fn agent_status_prints_no_control_characters_from_the_health_report() {
         let now = Instant::now();
-        let healthy = build_report(&test_snapshot(now), HttpCallerTrustLevel::Trusted, now, Timestamp::now());
+        let healthy =
+            build_report(&test_node_status(now), HttpCallerTrustLevel::Trusted, now, Timestamp::now());
         let canary = "canary\u{7}\u{1b}c\u{9b}\u{202e}";
         let mut json = serde_json::to_value(healthy).unwrap();
         json["status"] = "warn".into();

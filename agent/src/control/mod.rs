@@ -6,7 +6,7 @@
 //!                       ◄─ Hello ───────  the command checks that this is its node's daemon
 //!                       ── request ─────► operations: persist the request and wake the reconciler
 //!                       ◄─ Accepted ────  the request now survives a crash
-//!                       ◄─ Note ────────  follow the node snapshot
+//!                       ◄─ Note ────────  follow the node status
 //!                       ◄─ Reply/Failed ─
 //! ```
 //!

@@ -1,6 +1,6 @@
 //! The operations that the daemon performs for commands.
 //!
-//! An operation records what the operator wants in a state file, wakes the reconciler, and follows the node snapshot
+//! An operation records what the operator wants in a state file, wakes the reconciler, and follows the node status
 //! until the reconciler has done it. It can be cancelled at any `await`, and the same request then resumes it.
 
 mod full_disk;
@@ -33,7 +33,7 @@ use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::full_report;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState};
+use crate::node::{NodeStatus, ObservedNodeState};
 use crate::reconciler::steps::{NodeRegistrar, run_blocking};
 
 pub use leave::already_left;
@@ -47,7 +47,7 @@ pub struct DaemonHandles {
     pub settings: Arc<AgentSettings>,
     /// Distinguishes this daemon from its successor, which has the same pid after an exec.
     pub process_id: &'static str,
-    pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    pub status_updates: watch::Receiver<Arc<NodeStatus>>,
     pub observed: watch::Receiver<ObservedNodeState>,
     /// Makes the reconciler start a pass.
     pub reconcile_requests: Arc<Notify>,
@@ -166,24 +166,24 @@ impl ControlOperation {
 
     /// Returns the current health report.
     fn report(&self) -> HealthReport {
-        let snapshot = Arc::clone(&self.daemon.snapshots.borrow());
-        full_report(&snapshot)
+        let node_status = Arc::clone(&self.daemon.status_updates.borrow());
+        full_report(&node_status)
     }
 
-    /// Waits for the next snapshot. The reconciler publishes one after every change, and at least once a second.
-    async fn next_snapshot(&mut self) {
-        if self.daemon.snapshots.changed().await.is_err() {
+    /// Waits for the next status. The reconciler publishes one after every change, and at least once a second.
+    async fn next_status(&mut self) {
+        if self.daemon.status_updates.changed().await.is_err() {
             // The daemon is exiting. It closes the connection, and the command resumes on the next daemon.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Waits for the next snapshot, and returns `false` if `deadline` comes first.
-    async fn wait_for_snapshot(&mut self, deadline: Instant) -> bool {
+    /// Waits for the next status, and returns `false` if `deadline` comes first.
+    async fn wait_for_next_status(&mut self, deadline: Instant) -> bool {
         tokio::select! {
             biased;
             () = sleep_until(deadline) => false,
-            () = self.next_snapshot() => true,
+            () = self.next_status() => true,
         }
     }
 
@@ -195,7 +195,7 @@ impl ControlOperation {
     ) -> HealthReport {
         loop {
             let report = self.report();
-            if condition(&report) || !self.wait_for_snapshot(deadline).await {
+            if condition(&report) || !self.wait_for_next_status(deadline).await {
                 return report;
             }
         }

@@ -28,16 +28,16 @@ use super::*;
 use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::health::test_snapshot;
+use crate::health::test_node_status;
 use crate::membership::gate::NodeGate;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::membership::removal_marker::RemovalMarker;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState};
+use crate::node::{NodeStatus, ObservedNodeState};
 use crate::reconciler::steps::NodeRegistrar;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// A request that waits for the socket to appear. The test snapshot is healthy, so it returns at once.
+/// A request that waits for the socket to appear. The test status is healthy, so it returns at once.
 const AWAIT_DAEMON: ControlRequest = ControlRequest::Status { wait: TIMEOUT };
 
 struct EmptyForest;
@@ -51,23 +51,23 @@ impl ForestHealthSource for EmptyForest {
 /// A control socket with the channels that the reconciler would hold.
 struct TestDaemon {
     handles: DaemonHandles,
-    snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
+    status_updates: watch::Sender<Arc<NodeStatus>>,
     signals: (mpsc::UnboundedSender<StopOrReloadSignal>, mpsc::UnboundedReceiver<StopOrReloadSignal>),
     server: JoinHandle<Infallible>,
 }
 
 impl TestDaemon {
     async fn start(settings: &Arc<AgentSettings>) -> Self {
-        let (snapshots, snapshot_rx) = watch::channel(Arc::new(test_snapshot(std::time::Instant::now())));
+        let (status_updates, status_rx) =
+            watch::channel(Arc::new(test_node_status(std::time::Instant::now())));
         let signals = mpsc::unbounded_channel();
         let observed = watch::channel(ObservedNodeState::default()).1;
-        let streams =
-            StreamInventoryGatherer::new(Arc::clone(settings), observed.clone(), snapshot_rx.clone());
+        let streams = StreamInventoryGatherer::new(Arc::clone(settings), observed.clone(), status_rx.clone());
         let gate = NodeGate::load(streams.clone(), Arc::new(EmptyForest), watch::Sender::new(None));
         let handles = DaemonHandles {
             settings: Arc::clone(settings),
             process_id: rand::random::<u64>().to_string().leak(),
-            snapshots: snapshot_rx,
+            status_updates: status_rx,
             observed,
             reconcile_requests: Arc::default(),
             full_disk_overrides: Arc::default(),
@@ -79,7 +79,7 @@ impl TestDaemon {
         };
         let server = tokio::spawn(serve(handles.clone()));
         request(settings, AWAIT_DAEMON).await.unwrap();
-        Self { handles, snapshots, signals, server }
+        Self { handles, status_updates, signals, server }
     }
 
     /// Closes all connections and leaves the socket file behind, as SIGKILL does.
@@ -270,8 +270,8 @@ async fn reload_request_reports_a_refusal_even_if_the_connection_was_lost_meanwh
     request(&settings, AWAIT_DAEMON).await.unwrap();
     daemon.server.abort();
     assert!((&mut daemon.server).await.unwrap_err().is_cancelled());
-    daemon.snapshots.send_modify(|snapshot| {
-        Arc::make_mut(snapshot).events.push(
+    daemon.status_updates.send_modify(|node_status| {
+        Arc::make_mut(node_status).events.push(
             EventSubject::Reload,
             EventStatus::Info,
             Some(Reason::ReloadRefused),

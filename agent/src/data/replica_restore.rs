@@ -26,7 +26,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::node::NodeStatusSnapshot;
+use crate::node::NodeStatus;
 use crate::servers::engine::EngineProperties;
 
 const RESTORING_NODES: usize = 2;
@@ -97,13 +97,13 @@ impl ReplicaCountRestorer {
 
     /// Notifies `new_work` whenever a mover has gone.
     async fn watch_other_movers(&self, new_work: &Notify) {
-        let mut snapshots = self.gatherer.snapshots.clone();
+        let mut status_updates = self.gatherer.status_updates.clone();
         // NimsForest's server has a new address after each start.
-        let state = |snapshot: &NodeStatusSnapshot| {
-            (self.rank(snapshot) < RESTORING_NODES, snapshot.proxy_target.map(|target| target.address))
+        let state = |node_status: &NodeStatus| {
+            (self.rank(node_status) < RESTORING_NODES, node_status.proxy_target.map(|target| target.address))
         };
         loop {
-            let current @ (is_responsible, _) = state(&snapshots.borrow_and_update());
+            let current @ (is_responsible, _) = state(&status_updates.borrow_and_update());
             let listen = async {
                 let connect = Poller::without_timeout(SETTLE_DELAY).until(|| self.gatherer.connect());
                 if let Ok(nats) = connect.await {
@@ -112,7 +112,7 @@ impl ReplicaCountRestorer {
             };
             tokio::select! {
                 () = listen, if is_responsible => new_work.notify_one(),
-                change = snapshots.wait_for(|snapshot| state(snapshot) != current) => {
+                change = status_updates.wait_for(|node_status| state(node_status) != current) => {
                     if change.is_err() {
                         return;
                     }
@@ -149,17 +149,17 @@ impl ReplicaCountRestorer {
             return None;
         }
 
-        let snapshot = Arc::clone(&self.gatherer.snapshots.borrow());
-        self.membership(&snapshot).filter(|membership| membership.may_grow && self.rank(&snapshot) == 0)
+        let node_status = Arc::clone(&self.gatherer.status_updates.borrow());
+        self.membership(&node_status).filter(|membership| membership.may_grow && self.rank(&node_status) == 0)
     }
 
     #[expect(clippy::disallowed_methods, reason = "the delay lets the membership settle")]
     async fn restore_continuously(&self, new_work: &Notify) {
-        let mut snapshots = self.gatherer.snapshots.clone();
+        let mut status_updates = self.gatherer.status_updates.clone();
         let mut reported_failures = BTreeMap::new();
         let mut backoff = SETTLE_DELAY;
         loop {
-            let membership = self.membership(&Arc::clone(&snapshots.borrow_and_update()));
+            let membership = self.membership(&Arc::clone(&status_updates.borrow_and_update()));
             sleep(SETTLE_DELAY).await;
             let mut interval = IDLE_INTERVAL;
             if let Some(membership) = &membership
@@ -168,7 +168,7 @@ impl ReplicaCountRestorer {
                 interval = backoff;
                 backoff = (backoff * 2).min(SCALED_DOWN_INTERVAL);
             }
-            let change = snapshots.wait_for(|snapshot| self.membership(snapshot) != membership);
+            let change = status_updates.wait_for(|node_status| self.membership(node_status) != membership);
             let is_woken = async {
                 tokio::select! {
                     change = change => change.is_ok(),
@@ -184,15 +184,15 @@ impl ReplicaCountRestorer {
     }
 
     /// Returns the number of connected nodes that precede this one, or the highest number if there is no meta leader.
-    fn rank(&self, snapshot: &NodeStatusSnapshot) -> usize {
+    fn rank(&self, node_status: &NodeStatus) -> usize {
         let node = self.gatherer.settings.node.as_str();
-        let earlier = routed_peers(snapshot).filter(|peer| peer.as_str() < node);
-        if snapshot.cluster.leader.is_some() { earlier.count() } else { usize::MAX }
+        let earlier = routed_peers(node_status).filter(|peer| peer.as_str() < node);
+        if node_status.cluster.leader.is_some() { earlier.count() } else { usize::MAX }
     }
 
     /// Returns the forest's membership, or `None` if other nodes are responsible or a node is being removed.
-    fn membership(&self, snapshot: &NodeStatusSnapshot) -> Option<RestoreMembership> {
-        if self.rank(snapshot) >= RESTORING_NODES {
+    fn membership(&self, node_status: &NodeStatus) -> Option<RestoreMembership> {
+        if self.rank(node_status) >= RESTORING_NODES {
             return None;
         }
 
@@ -215,7 +215,7 @@ impl ReplicaCountRestorer {
         let members = share.document.as_ref()?.content().membership.members.iter();
         let staying = members.filter(|member| member.state != MemberState::Leaving);
         Some(RestoreMembership {
-            routed_peers: routed_peers(snapshot).cloned().collect(),
+            routed_peers: routed_peers(node_status).cloned().collect(),
             may_grow,
             replaced_nodes: staying.filter_map(|member| member.replaces.clone()).map(String::from).collect(),
             self_managed_streams: engine.self_managed_streams,
@@ -223,8 +223,8 @@ impl ReplicaCountRestorer {
     }
 
     fn is_current(&self, membership: &RestoreMembership) -> bool {
-        let snapshot = Arc::clone(&self.gatherer.snapshots.borrow());
-        self.membership(&snapshot).as_ref() == Some(membership)
+        let node_status = Arc::clone(&self.gatherer.status_updates.borrow());
+        self.membership(&node_status).as_ref() == Some(membership)
     }
 
     /// Restores what can be restored while `membership` lasts. Returns whether nothing is left for later.
@@ -304,8 +304,8 @@ impl ReplicaCountRestorer {
     }
 }
 
-fn routed_peers(snapshot: &NodeStatusSnapshot) -> impl Iterator<Item = &String> {
-    snapshot.peers().filter(|peer| peer.has_route).map(|peer| &peer.node)
+fn routed_peers(node_status: &NodeStatus) -> impl Iterator<Item = &String> {
+    node_status.peers().filter(|peer| peer.has_route).map(|peer| &peer.node)
 }
 
 fn describe_restore(stream: &InventoryStream, from: usize) -> String {

@@ -14,10 +14,10 @@ use tokio::sync::watch;
 
 use super::{HttpCallerTrustLevel, nats_metrics};
 use crate::config::AgentSettings;
-use crate::node::NodeStatusSnapshot;
+use crate::node::NodeStatus;
 
 /// The extension that a router needs in order to extract an [`HttpCaller`].
-pub(super) type SnapshotReceiver = watch::Receiver<Arc<NodeStatusSnapshot>>;
+pub(super) type NodeStatusReceiver = watch::Receiver<Arc<NodeStatus>>;
 
 /// The sender of a request, and the state of the node by which it was judged.
 #[derive(Debug, Clone)]
@@ -28,14 +28,14 @@ pub(super) struct HttpCaller {
     /// foreign page in a local browser could otherwise point its own name at this host and read the full report.
     pub(super) ip: IpAddr,
     pub(super) trust: HttpCallerTrustLevel,
-    pub(super) snapshot: Arc<NodeStatusSnapshot>,
+    pub(super) node_status: Arc<NodeStatus>,
 }
 
 impl HttpCaller {
     /// Returns the trust in a caller that asks for metrics. A monitoring host needs no protection from DNS rebinding here,
     /// because the engine's monitoring port has none either.
     pub(super) fn scraper_trust(&self, settings: &AgentSettings) -> HttpCallerTrustLevel {
-        if nats_metrics::is_monitoring_source(self.source, settings, &self.snapshot) {
+        if nats_metrics::is_monitoring_source(self.source, settings, &self.node_status) {
             HttpCallerTrustLevel::Trusted
         } else {
             self.trust
@@ -48,22 +48,23 @@ impl<S: Send + Sync> FromRequestParts<S> for HttpCaller {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Self::Rejection> {
         let ConnectInfo(address) = ConnectInfo::<SocketAddr>::from_request_parts(parts, state).await?;
-        let Extension(snapshots) = Extension::<SnapshotReceiver>::from_request_parts(parts, state).await?;
-        let snapshot = Arc::clone(&snapshots.borrow());
+        let Extension(status_updates) =
+            Extension::<NodeStatusReceiver>::from_request_parts(parts, state).await?;
+        let node_status = Arc::clone(&status_updates.borrow());
         let headers = &parts.headers;
         let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
         let ip =
             if is_trusted_host_header(header(HOST)) { address.ip() } else { Ipv6Addr::UNSPECIFIED.into() };
         // An invalid token counts as none, so that a caller with a wrong clock or key still learns whether the node is healthy.
         let trust = match header(AUTHORIZATION).strip_prefix("Bearer ") {
-            Some(token) if is_operator_token(token, &snapshot) => HttpCallerTrustLevel::Trusted,
-            _ => HttpCallerTrustLevel::for_address(ip, &snapshot),
+            Some(token) if is_operator_token(token, &node_status) => HttpCallerTrustLevel::Trusted,
+            _ => HttpCallerTrustLevel::for_address(ip, &node_status),
         };
-        Ok(Self { source: address.ip(), ip, trust, snapshot })
+        Ok(Self { source: address.ip(), ip, trust, node_status })
     }
 }
 
-fn is_operator_token(token: &str, NodeStatusSnapshot { agent, cluster, .. }: &NodeStatusSnapshot) -> bool {
+fn is_operator_token(token: &str, NodeStatus { agent, cluster, .. }: &NodeStatus) -> bool {
     let Some(document) = &cluster.signed_document else { return false };
     let instance = &document.content().instance;
     let audience = ViewTokenAudience { forest: &agent.forest, instance, node: &agent.node };

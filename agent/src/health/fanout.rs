@@ -20,7 +20,7 @@ use tokio::time::{timeout, timeout_at};
 use crate::agent_client::{self, ForestHealthSource, NodeHealth};
 use crate::config::AgentSettings;
 use crate::health::full_report;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};
+use crate::node::{NodeStatus, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};
 use crate::servers::engine::EngineProperties;
 
 /// Timeout for collecting the health reports of all nodes.
@@ -35,7 +35,7 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 pub struct NatsHealthReportExchange {
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
-    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    status_updates: watch::Receiver<Arc<NodeStatus>>,
     cached_client: Arc<Mutex<CachedNatsClient>>,
 }
 
@@ -43,9 +43,9 @@ impl NatsHealthReportExchange {
     pub fn new(
         settings: Arc<AgentSettings>,
         observed: watch::Receiver<ObservedNodeState>,
-        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+        status_updates: watch::Receiver<Arc<NodeStatus>>,
     ) -> Self {
-        Self { settings, observed, snapshots, cached_client: Arc::default() }
+        Self { settings, observed, status_updates, cached_client: Arc::default() }
     }
 
     fn subject(&self) -> String {
@@ -71,9 +71,9 @@ impl NatsHealthReportExchange {
     }
 
     fn local_health(&self) -> NodeHealth {
-        let snapshot = Arc::clone(&self.snapshots.borrow());
-        let skip_count = snapshot.events.count().saturating_sub(MAX_RECENT_EVENTS);
-        NodeHealth { report: full_report(&snapshot), events: snapshot.events.after(skip_count) }
+        let node_status = Arc::clone(&self.status_updates.borrow());
+        let skip_count = node_status.events.count().saturating_sub(MAX_RECENT_EVENTS);
+        NodeHealth { report: full_report(&node_status), events: node_status.events.after(skip_count) }
     }
 
     async fn system_client(&self) -> NatsResult<NatsClient> {
@@ -89,8 +89,8 @@ impl NatsHealthReportExchange {
 
     /// Returns the ids of the peers whose latest probe meets `condition`.
     fn peers_where(&self, condition: fn(&PeerReachabilityResult) -> bool) -> BTreeSet<String> {
-        let snapshot = self.snapshots.borrow();
-        snapshot.peers().filter(|peer| condition(peer)).map(|peer| peer.node.clone()).collect()
+        let node_status = self.status_updates.borrow();
+        node_status.peers().filter(|peer| condition(peer)).map(|peer| peer.node.clone()).collect()
     }
 
     async fn query_over_nats(&self, responses: &mut BTreeMap<NodeId, Option<NodeHealth>>) -> Option<()> {

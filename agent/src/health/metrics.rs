@@ -9,7 +9,7 @@ use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
 use jiff::Timestamp;
 
 use super::nats_metrics::format_labels;
-use crate::node::{NodeStatusSnapshot, ReconcileStatsByStep};
+use crate::node::{NodeStatus, ReconcileStatsByStep};
 
 /// Media type of the Prometheus text format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -39,20 +39,20 @@ impl MetricFamilies {
     }
 }
 
-/// Renders all metrics, from `report`, the `snapshot` of which it was made, and the forest's `problems`.
-pub fn render_metrics(report: &HealthReport, snapshot: &NodeStatusSnapshot, problems: &[Problem]) -> String {
+/// Renders all metrics, from `report`, the `node_status` of which it was made, and the forest's `problems`.
+pub fn render_metrics(report: &HealthReport, node_status: &NodeStatus, problems: &[Problem]) -> String {
     let mut metrics = MetricFamilies::default();
     add_agent_metrics(&mut metrics, report);
     add_check_metrics(&mut metrics, report);
-    add_engine_metrics(&mut metrics, report, snapshot.engine.pid.is_some());
+    add_engine_metrics(&mut metrics, report, node_status.engine.pid.is_some());
     add_jetstream_metrics(&mut metrics, report);
     add_backup_metrics(&mut metrics, report);
     add_peer_metrics(&mut metrics, report);
-    add_step_metrics(&mut metrics, &snapshot.step_stats);
+    add_step_metrics(&mut metrics, &node_status.step_stats);
     add_host_metrics(&mut metrics, report);
     add_problem_metrics(&mut metrics, problems);
     let help = "1 if a command that changes the forest is unfinished and no longer runs, otherwise 0";
-    let is_interrupted = f64::from(snapshot.cluster.has_interrupted_operation);
+    let is_interrupted = f64::from(node_status.cluster.has_interrupted_operation);
     metrics.add("operation_interrupted", help, Some(is_interrupted));
     metrics.0.into_values().collect()
 }

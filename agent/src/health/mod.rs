@@ -1,4 +1,4 @@
-//! The agent's HTTP endpoints, such as `/health`. Reports are built from the snapshot that the reconciler publishes, so
+//! The agent's HTTP endpoints, such as `/health`. Reports are built from the status that the reconciler publishes, so
 //! the server responds from memory. Only the NATS metrics and the views of the whole forest query servers or other nodes.
 //!
 //! The checks themselves are evaluated in `reconciler::checks`. [`fanout`] collects the reports of all agents, and
@@ -27,4 +27,4 @@ pub use server::{router, serve};
 pub use tls::TlsAcceptorCache;
 
 #[cfg(test)]
-pub(crate) use report::tests::healthy_snapshot as test_snapshot;
+pub(crate) use report::tests::healthy_node_status as test_node_status;

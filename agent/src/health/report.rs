@@ -1,4 +1,4 @@
-//! Builds the health report from a snapshot at request time. It performs no I/O, so a response never blocks.
+//! Builds the health report from a status at request time. It performs no I/O, so a response never blocks.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use forest_core::suggested_command::fill_placeholder;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use crate::node::{AcceptedDocument, HealthCheckMeasurement, MAX_PROBE_DURATION, NodeStatusSnapshot};
+use crate::node::{AcceptedDocument, HealthCheckMeasurement, MAX_PROBE_DURATION, NodeStatus};
 
 /// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
 /// this point it has failed. For a lifetime shorter than the usual three months, the threshold is a sixth of the
@@ -37,62 +37,62 @@ pub enum HttpCallerTrustLevel {
 }
 
 impl HttpCallerTrustLevel {
-    /// Classifies the caller's `ip` as trusted or untrusted, using the node's own address and the peers in `snapshot`.
+    /// Classifies the caller's `ip` as trusted or untrusted, using the node's own address and the peers in `node_status`.
     #[must_use]
-    pub fn for_address(ip: IpAddr, snapshot: &NodeStatusSnapshot) -> Self {
+    pub fn for_address(ip: IpAddr, node_status: &NodeStatus) -> Self {
         let ip = ip.to_canonical();
-        let is_own_address = snapshot.network.address().is_some_and(|address| address.ip() == ip);
-        let trusted = is_own_address || ip.is_loopback() || snapshot.cluster.peer_ips.contains(&ip);
+        let is_own_address = node_status.network.address().is_some_and(|address| address.ip() == ip);
+        let trusted = is_own_address || ip.is_loopback() || node_status.cluster.peer_ips.contains(&ip);
         if trusted { Self::Trusted } else { Self::Untrusted }
     }
 }
 
 /// Returns the unredacted health report at the current time.
 #[must_use]
-pub fn full_report(snapshot: &NodeStatusSnapshot) -> HealthReport {
-    build_report(snapshot, HttpCallerTrustLevel::Trusted, Instant::now(), Timestamp::now())
+pub fn full_report(node_status: &NodeStatus) -> HealthReport {
+    build_report(node_status, HttpCallerTrustLevel::Trusted, Instant::now(), Timestamp::now())
 }
 
 /// Returns the `/health` body for a caller with the given `trust`. `now` and `wall_clock` are the same instant.
 #[must_use]
 pub fn build_report(
-    snapshot: &NodeStatusSnapshot,
+    node_status: &NodeStatus,
     trust: HttpCallerTrustLevel,
     now: Instant,
     wall_clock: Timestamp,
 ) -> HealthReport {
-    let checks = build_checks(snapshot, trust, now, wall_clock);
-    let client_listen = snapshot.agent.client_listen;
-    let background = snapshot.background.borrow().clone();
-    let cluster = &snapshot.cluster;
-    let is_active = snapshot.role == NimsforestRole::Active;
+    let checks = build_checks(node_status, trust, now, wall_clock);
+    let client_listen = node_status.agent.client_listen;
+    let background = node_status.background.borrow().clone();
+    let cluster = &node_status.cluster;
+    let is_active = node_status.role == NimsforestRole::Active;
 
     let report = HealthReport {
         status: checks.overall_status(),
         version: "1".to_owned(),
         release_id: Some(env!("CARGO_PKG_VERSION").to_owned()),
-        service_id: snapshot.agent.node.to_string(),
-        forest_id: snapshot.agent.forest.clone(),
-        node_id: snapshot.agent.node.clone(),
-        address: snapshot.network.address().map(|address| address.to_string()),
-        uptime_seconds: now.saturating_duration_since(snapshot.agent.started_at).as_secs(),
-        step: snapshot.step.clone(),
-        engine: build_engine_report(snapshot, wall_clock),
-        role: snapshot.role,
+        service_id: node_status.agent.node.to_string(),
+        forest_id: node_status.agent.forest.clone(),
+        node_id: node_status.agent.node.clone(),
+        address: node_status.network.address().map(|address| address.to_string()),
+        uptime_seconds: now.saturating_duration_since(node_status.agent.started_at).as_secs(),
+        step: node_status.step.clone(),
+        engine: build_engine_report(node_status, wall_clock),
+        role: node_status.role,
         nimsforest_start: if is_active { cluster.nimsforest_start.clone() } else { None },
         oldest_held_message_seconds: cluster
             .oldest_held_at
             .map(|stored_at| now.saturating_duration_since(stored_at).as_secs()),
-        load: snapshot.engine.load,
-        cpu_history: snapshot.engine.cpu_history.peaks(),
+        load: node_status.engine.load,
+        cpu_history: node_status.engine.cpu_history.peaks(),
         applied_document: cluster.applied_document.clone(),
         signed_document: cluster.signed_document.as_ref().map(|accepted| accepted.content().version()),
         stored_document: cluster.signed_document.as_ref().and_then(AcceptedDocument::stored_summary),
         admission: cluster.signed_document.as_ref().map(AcceptedDocument::admission_policy),
         server_config: cluster.server_config,
-        gate: snapshot.gate.borrow().as_ref().map(|record| record.state()),
-        binaries: build_binaries(snapshot),
-        routes_encrypted: snapshot.engine.properties.secures_routes,
+        gate: node_status.gate.borrow().as_ref().map(|record| record.state()),
+        binaries: build_binaries(node_status),
+        routes_encrypted: node_status.engine.properties.secures_routes,
         leader: cluster.leader.clone(),
         founder: cluster.is_founder,
         witness: cluster.runs_witness,
@@ -100,13 +100,13 @@ pub fn build_report(
         backup: background.backup.map(|status| status.report(wall_clock)),
         verification: background.verification,
         notifications: background.notifications,
-        boot: snapshot.boot.clone(),
-        certificate: snapshot.network.certificate.clone(),
+        boot: node_status.boot.clone(),
+        certificate: node_status.network.certificate.clone(),
         remote_client_port: if client_listen.ip().is_loopback() { None } else { Some(client_listen.port()) },
-        local_users: snapshot.network.local_users.clone(),
-        ingress: snapshot.network.ingress_endpoint.clone(),
-        tls_ports_digest: snapshot.network.tls_ports_digest.clone(),
-        notes: build_notes(snapshot),
+        local_users: node_status.network.local_users.clone(),
+        ingress: node_status.network.ingress_endpoint.clone(),
+        tls_ports_digest: node_status.network.tls_ports_digest.clone(),
+        notes: build_notes(node_status),
         checks,
     };
 
@@ -116,11 +116,11 @@ pub fn build_report(
     }
 }
 
-fn build_binaries(snapshot: &NodeStatusSnapshot) -> RunningBinaries {
-    let digests = *snapshot.binaries.borrow();
-    let engine = if snapshot.role == NimsforestRole::Standby || snapshot.engine.pid.is_none() {
+fn build_binaries(node_status: &NodeStatus) -> RunningBinaries {
+    let digests = *node_status.binaries.borrow();
+    let engine = if node_status.role == NimsforestRole::Standby || node_status.engine.pid.is_none() {
         digests.installed_engine
-    } else if digests.engine_pid == snapshot.engine.pid {
+    } else if digests.engine_pid == node_status.engine.pid {
         digests.running_engine
     } else {
         None
@@ -128,9 +128,9 @@ fn build_binaries(snapshot: &NodeStatusSnapshot) -> RunningBinaries {
     RunningBinaries { agent: digests.agent.map(String::from), engine: engine.map(String::from) }
 }
 
-fn build_notes(snapshot: &NodeStatusSnapshot) -> Vec<InformationalHealthNotice> {
-    let engine = snapshot.engine.properties;
-    if engine.secures_routes || snapshot.cluster.peer_ips.is_empty() {
+fn build_notes(node_status: &NodeStatus) -> Vec<InformationalHealthNotice> {
+    let engine = node_status.engine.properties;
+    if engine.secures_routes || node_status.cluster.peer_ips.is_empty() {
         return Vec::new();
     }
     let output = format!(
@@ -199,8 +199,8 @@ fn build_crash_report(exit: &LastEngineExit, wall_clock: Timestamp) -> Option<En
     Some(EngineCrashReport { exit: exit.clone(), age_seconds: age.as_secs().try_into().unwrap_or(0) })
 }
 
-fn build_engine_report(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> EngineProcessStatusReport {
-    let engine = &snapshot.engine;
+fn build_engine_report(node_status: &NodeStatus, wall_clock: Timestamp) -> EngineProcessStatusReport {
+    let engine = &node_status.engine;
     EngineProcessStatusReport {
         kind: engine.properties.name.to_owned(),
         version: engine.version.clone(),
@@ -213,14 +213,14 @@ fn build_engine_report(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> 
 }
 
 fn build_checks(
-    snapshot: &NodeStatusSnapshot,
+    node_status: &NodeStatus,
     trust: HttpCallerTrustLevel,
     now: Instant,
     wall_clock: Timestamp,
 ) -> HealthChecks {
-    let max_age = snapshot.agent.poll_interval * STALE_INTERVALS_THRESHOLD + MAX_PROBE_DURATION;
+    let max_age = node_status.agent.poll_interval * STALE_INTERVALS_THRESHOLD + MAX_PROBE_DURATION;
     HealthChecks::new(|name| {
-        let result = &snapshot.checks[name];
+        let result = &node_status.checks[name];
         let age = result.checked_at.map(|at| now.saturating_duration_since(at));
         let time =
             age.and_then(|age| SignedDuration::try_from(age).ok()).map_or(wall_clock, |age| wall_clock - age);
@@ -242,11 +242,11 @@ fn build_checks(
             since: result.since,
             cause,
             remedy: result.fault.as_ref().and_then(|fault| fault.remedy_override.clone()),
-            peers: result.peers.as_ref().map(|peers| peer_reports(peers, snapshot, now)),
+            peers: result.peers.as_ref().map(|peers| peer_reports(peers, node_status, now)),
             not_current: result.not_current.clone(),
         };
         if check.status == HealthStatus::Pass
-            && let Some((reason, message)) = find_warning(name, snapshot, trust, wall_clock)
+            && let Some((reason, message)) = find_warning(name, node_status, trust, wall_clock)
         {
             check.status = HealthStatus::Warn;
             check.reason = Some(reason.into());
@@ -264,7 +264,7 @@ fn build_checks(
                 format!("last checked {} s ago; previous result: {previous_output}", age.as_secs());
         }
 
-        let forest = snapshot.agent.forest.as_str();
+        let forest = node_status.agent.forest.as_str();
         check.output = fill_placeholder(&check.output, "FOREST", forest);
         check.cause = check.cause.map(|cause| fill_placeholder(&cause, "FOREST", forest));
         check
@@ -274,26 +274,26 @@ fn build_checks(
 /// Returns the reason and the message with which the check `name` warns even if its probe has passed.
 fn find_warning(
     name: HealthCheckName,
-    snapshot: &NodeStatusSnapshot,
+    node_status: &NodeStatus,
     trust: HttpCallerTrustLevel,
     wall_clock: Timestamp,
 ) -> Option<(Reason, String)> {
     match name {
-        HealthCheckName::PeersReachable if let Some(days) = days_until_expiry(snapshot, wall_clock) => {
+        HealthCheckName::PeersReachable if let Some(days) = days_until_expiry(node_status, wall_clock) => {
             Some((Reason::CertificateExpiring, format!("this node's TLS certificate expires in {days} days")))
         }
         HealthCheckName::PeersReachable => {
-            let not_after = expiring_supplied_certificate(snapshot, wall_clock)?;
+            let not_after = expiring_supplied_certificate(node_status, wall_clock)?;
             let message = format!("the certificate for external clients is not valid after {not_after}");
             Some((Reason::SuppliedCertificateExpiring, message))
         }
-        HealthCheckName::NatsJetstream if let Some(store) = full_store(snapshot) => {
+        HealthCheckName::NatsJetstream if let Some(store) = full_store(node_status) => {
             let message =
                 format!("the {store} store has reached its limit, so the server refuses new messages");
             Some((Reason::StoreFull, message))
         }
         HealthCheckName::NatsJetstream => {
-            let failure = snapshot.gate.borrow().as_ref()?.failure.clone()?;
+            let failure = node_status.gate.borrow().as_ref()?.failure.clone()?;
             let message = match trust {
                 HttpCallerTrustLevel::Trusted => failure.message,
                 HttpCallerTrustLevel::Untrusted => "a change has damaged replicas on this node".to_owned(),
@@ -305,16 +305,16 @@ fn find_warning(
 }
 
 /// Returns the name of a store of this node that has reached its limit.
-fn full_store(snapshot: &NodeStatusSnapshot) -> Option<&'static str> {
-    let stores = snapshot.cluster.jetstream.as_ref()?.stores();
+fn full_store(node_status: &NodeStatus) -> Option<&'static str> {
+    let stores = node_status.cluster.jetstream.as_ref()?.stores();
     stores.into_iter().find(|(_, usage)| usage.is_full()).map(|(name, _)| name)
 }
 
 /// Returns the certificate's remaining validity in days, if it is about to expire.
-fn days_until_expiry(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Option<i64> {
-    let not_after: Timestamp = snapshot.network.certificate.as_ref()?.not_after.parse().ok()?;
+fn days_until_expiry(node_status: &NodeStatus, wall_clock: Timestamp) -> Option<i64> {
+    let not_after: Timestamp = node_status.network.certificate.as_ref()?.not_after.parse().ok()?;
     let remaining = not_after.duration_since(wall_clock);
-    let sixth = SignedDuration::try_from(snapshot.agent.certificate_lifetime / 6)
+    let sixth = SignedDuration::try_from(node_status.agent.certificate_lifetime / 6)
         .unwrap_or(CERTIFICATE_EXPIRY_THRESHOLD);
     if remaining >= CERTIFICATE_EXPIRY_THRESHOLD.min(sixth) {
         return None;
@@ -323,8 +323,8 @@ fn days_until_expiry(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Op
 }
 
 /// Returns the time at which the operator's own certificate expires, once the last third of its life has begun.
-fn expiring_supplied_certificate(snapshot: &NodeStatusSnapshot, wall_clock: Timestamp) -> Option<Timestamp> {
-    let document = snapshot.cluster.signed_document.as_ref()?.content();
+fn expiring_supplied_certificate(node_status: &NodeStatus, wall_clock: Timestamp) -> Option<Timestamp> {
+    let document = node_status.cluster.signed_document.as_ref()?.content();
     let certificate = document.supplied_certificate.as_ref()?;
     if wall_clock < certificate.renewal_time() || !document.spec.has_external_clients() {
         return None;
@@ -347,7 +347,7 @@ fn round_to_thousandths(value: f64) -> f64 {
 
 fn peer_reports(
     peers: &[crate::node::PeerReachabilityResult],
-    snapshot: &NodeStatusSnapshot,
+    node_status: &NodeStatus,
     now: Instant,
 ) -> Vec<PeerConnectivityReport> {
     let seconds_since = |since: &Instant| now.saturating_duration_since(*since).as_secs();
@@ -360,7 +360,7 @@ fn peer_reports(
             route: peer.has_route,
             silent: peer.is_silent(),
             rtt_ms: peer.rtt.map(|rtt| round_to_thousandths(rtt.as_secs_f64() * 1000.0)),
-            unreachable_seconds: snapshot.cluster.unreachable_since.get(&peer.node).map(seconds_since),
+            unreachable_seconds: node_status.cluster.unreachable_since.get(&peer.node).map(seconds_since),
             error: peer.error.clone(),
         })
         .collect()

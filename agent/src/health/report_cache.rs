@@ -8,9 +8,9 @@ use forest_core::health::HealthStatus;
 use jiff::Timestamp;
 
 use crate::health::{HttpCallerTrustLevel, build_report};
-use crate::node::NodeStatusSnapshot;
+use crate::node::NodeStatus;
 
-/// Lifetime of a cached `/health` body. For a given node snapshot only the ages change, and they are reported in whole
+/// Lifetime of a cached `/health` body. For a given node status only the ages change, and they are reported in whole
 /// seconds.
 const CACHE_TTL: Duration = Duration::from_millis(100);
 
@@ -22,17 +22,17 @@ pub(super) struct HealthReportCache {
 }
 
 struct CachedHealthReport {
-    snapshot: Arc<NodeStatusSnapshot>,
+    node_status: Arc<NodeStatus>,
     rendered_at: Instant,
     response: (HealthStatus, Bytes),
 }
 
 impl HealthReportCache {
-    /// Returns the overall status and the JSON health report. A cached response is used only while the node's snapshot
+    /// Returns the overall status and the JSON health report. A cached response is used only while the node's status
     /// is unchanged.
     pub(super) fn get_or_render(
         &self,
-        snapshot: &Arc<NodeStatusSnapshot>,
+        node_status: &Arc<NodeStatus>,
         trust: HttpCallerTrustLevel,
         now: Instant,
     ) -> (HealthStatus, Bytes) {
@@ -42,13 +42,13 @@ impl HealthReportCache {
         };
         let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
         slot.take_if(|cached| {
-            !Arc::ptr_eq(&cached.snapshot, snapshot) || now >= cached.rendered_at + CACHE_TTL
+            !Arc::ptr_eq(&cached.node_status, node_status) || now >= cached.rendered_at + CACHE_TTL
         });
         let render = || {
-            let report = build_report(snapshot, trust, now, Timestamp::now());
+            let report = build_report(node_status, trust, now, Timestamp::now());
             let body = serde_json::to_vec(&report).unwrap_or_default();
             CachedHealthReport {
-                snapshot: Arc::clone(snapshot),
+                node_status: Arc::clone(node_status),
                 rendered_at: now,
                 response: (report.status, body.into()),
             }

@@ -11,16 +11,16 @@ use forest_core::spec::ForestSpec;
 use super::*;
 use crate::health::report_cache::HealthReportCache;
 use crate::node::{
-    AgentEventLog, AgentInstanceInfo, CheckResults, ClusterStatusSnapshot, EngineStatusSnapshot,
-    HealthCheckResult, NodeAddresses, ObservedNetwork, PeerReachabilityResult, ReconcileStatsByStep,
+    AgentEventLog, AgentInstanceInfo, CheckResults, ClusterStatus, EngineStatus, HealthCheckResult,
+    NodeAddresses, ObservedNetwork, PeerReachabilityResult, ReconcileStatsByStep,
 };
 use crate::servers::engine::Engine;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::nimsforest::NimsforestEngine;
 
-pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
+pub(crate) fn healthy_node_status(now: Instant) -> NodeStatus {
     let pass = |observed| HealthCheckResult::pass(observed, "fine", now);
-    NodeStatusSnapshot {
+    NodeStatus {
         agent: AgentInstanceInfo {
             forest: "grove".parse().unwrap(),
             node: "grove-node-1".parse().unwrap(),
@@ -43,10 +43,10 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
         binaries: tokio::sync::watch::channel(crate::node::BinaryDigests::default()).1,
         role: NimsforestRole::None,
         proxy_target: None,
-        engine: EngineStatusSnapshot {
+        engine: EngineStatus {
             properties: NatsServerEngine.properties(),
             log_tail: Arc::from(vec!["listening on 10.0.0.7".to_owned()]),
-            ..EngineStatusSnapshot::default()
+            ..EngineStatus::default()
         },
         checks: CheckResults::new(|name| match name {
             HealthCheckName::EngineProcess => pass(HealthCheckMeasurement::Count(4711)),
@@ -68,9 +68,9 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeStatusSnapshot {
             HealthCheckName::RegistryEntry => pass(HealthCheckMeasurement::Since(now)),
             _ => pass(HealthCheckMeasurement::Absent),
         }),
-        cluster: ClusterStatusSnapshot {
+        cluster: ClusterStatus {
             peer_ips: Arc::from(vec!["fd00::3".parse().unwrap()]),
-            ..ClusterStatusSnapshot::default()
+            ..ClusterStatus::default()
         },
         gate: tokio::sync::watch::channel(None).1,
         boot: None,
@@ -85,10 +85,10 @@ fn wall_clock() -> Timestamp {
 }
 
 #[test]
-fn health_report_passes_for_a_recent_snapshot_of_a_healthy_node() {
+fn health_report_passes_for_a_recent_status_of_a_healthy_node() {
     let now = Instant::now();
     let report = build_report(
-        &healthy_snapshot(now),
+        &healthy_node_status(now),
         HttpCallerTrustLevel::Trusted,
         now + Duration::from_secs(2),
         wall_clock(),
@@ -105,13 +105,13 @@ fn health_report_passes_for_a_recent_snapshot_of_a_healthy_node() {
 fn cached_health_response_is_reused_only_briefly_for_the_same_caller_trust_and_node_state() {
     let now = Instant::now();
     let cache = HealthReportCache::default();
-    let first = Arc::new(healthy_snapshot(now));
-    let body_contains = |snapshot, trust, text| {
-        String::from_utf8_lossy(&cache.get_or_render(snapshot, trust, now).1).contains(text)
+    let first = Arc::new(healthy_node_status(now));
+    let body_contains = |node_status, trust, text| {
+        String::from_utf8_lossy(&cache.get_or_render(node_status, trust, now).1).contains(text)
     };
     assert!(body_contains(&first, HttpCallerTrustLevel::Trusted, "10.0.0.7"));
     assert!(!body_contains(&first, HttpCallerTrustLevel::Untrusted, "10.0.0.7"));
-    let next = Arc::new(NodeStatusSnapshot { step: AgentStep::Stopping, ..healthy_snapshot(now) });
+    let next = Arc::new(NodeStatus { step: AgentStep::Stopping, ..healthy_node_status(now) });
     assert!(body_contains(&next, HttpCallerTrustLevel::Trusted, "stopping"));
     assert_eq!(
         cache.get_or_render(&next, HttpCallerTrustLevel::Trusted, now + Duration::from_secs(60)).0,
@@ -124,7 +124,7 @@ fn outdated_health_check_results_warn_and_outdated_critical_ones_fail() {
     let now = Instant::now();
     let report_after = |seconds| {
         build_report(
-            &healthy_snapshot(now),
+            &healthy_node_status(now),
             HttpCallerTrustLevel::Trusted,
             now + Duration::from_secs(seconds),
             wall_clock(),
@@ -144,9 +144,9 @@ fn outdated_health_check_results_warn_and_outdated_critical_ones_fail() {
     }
 }
 
-/// Returns a healthy snapshot of a forest that has a TLS port and no user. Its supplied certificate is valid for 90 days,
+/// Returns a healthy status of a forest that has a TLS port and no user. Its supplied certificate is valid for 90 days,
 /// of which `remaining_days` are left.
-pub(crate) fn snapshot_with_supplied_certificate(remaining_days: i64) -> NodeStatusSnapshot {
+pub(crate) fn status_with_supplied_certificate(remaining_days: i64) -> NodeStatus {
     let settings = crate::host::state_file::tests::settings("/nowhere".as_ref());
     let operator = OperatorKey::generate().unwrap();
     let spec =
@@ -167,16 +167,16 @@ pub(crate) fn snapshot_with_supplied_certificate(remaining_days: i64) -> NodeSta
     });
 
     let signed = document.sign(&operator).unwrap();
-    let mut snapshot = healthy_snapshot(Instant::now());
-    snapshot.cluster.signed_document =
+    let mut node_status = healthy_node_status(Instant::now());
+    node_status.cluster.signed_document =
         Some(AcceptedDocument::new(&settings, NodeKey::generate().unwrap(), signed));
-    snapshot
+    node_status
 }
 
 #[test]
 fn supplied_certificate_of_a_tls_port_warns_in_the_last_third_of_its_life() {
     let warns = |remaining_days| {
-        let report = full_report(&snapshot_with_supplied_certificate(remaining_days));
+        let report = full_report(&status_with_supplied_certificate(remaining_days));
         report.checks[HealthCheckName::PeersReachable].has_reason(Reason::SuppliedCertificateExpiring)
     };
     assert_eq!([31, 29, -1].map(warns), [false, true, true]);
@@ -189,9 +189,9 @@ fn certificate_warning_starts_14_days_before_expiry() {
         let not_after = (wall_clock() + SignedDuration::from_hours(days * 24 + 1)).to_string();
         let certificate =
             CertificateReport { fingerprint: "f".to_owned(), ca_fingerprint: "a".to_owned(), not_after };
-        let mut snapshot = healthy_snapshot(now);
-        snapshot.network.certificate = Some(certificate);
-        build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).checks
+        let mut node_status = healthy_node_status(now);
+        node_status.network.certificate = Some(certificate);
+        build_report(&node_status, HttpCallerTrustLevel::Trusted, now, wall_clock()).checks
             [HealthCheckName::PeersReachable]
             .clone()
     };
@@ -206,11 +206,11 @@ fn certificate_warning_starts_14_days_before_expiry() {
 #[test]
 fn health_report_hides_log_lines_and_peer_addresses_from_untrusted_callers() {
     let now = Instant::now();
-    let snapshot = healthy_snapshot(now);
+    let node_status = healthy_node_status(now);
     let visible_to = |ip: &str| {
         let report = build_report(
-            &snapshot,
-            HttpCallerTrustLevel::for_address(ip.parse().unwrap(), &snapshot),
+            &node_status,
+            HttpCallerTrustLevel::for_address(ip.parse().unwrap(), &node_status),
             now,
             wall_clock(),
         );
@@ -230,7 +230,7 @@ fn health_report_hides_log_lines_and_peer_addresses_from_untrusted_callers() {
 #[test]
 fn reports_for_untrusted_callers_contain_no_address_of_any_node() {
     let now = Instant::now();
-    let report_for = |trust| build_report(&healthy_snapshot(now), trust, now, wall_clock());
+    let report_for = |trust| build_report(&healthy_node_status(now), trust, now, wall_clock());
     let has_address = |report: &HealthReport| serde_json::to_string(report).unwrap().contains("fd00:");
     let full = report_for(HttpCallerTrustLevel::Trusted);
     assert!(has_address(&full));
@@ -241,34 +241,34 @@ fn reports_for_untrusted_callers_contain_no_address_of_any_node() {
 #[test]
 fn health_report_hides_paths_hosts_users_and_pids_from_untrusted_callers() {
     let now = Instant::now();
-    let mut snapshot = healthy_snapshot(now);
+    let mut node_status = healthy_node_status(now);
     let secrets = ["4711", "u12345", "your-storagebox", "/mnt", "12.5 GB", "10.0.0.7"];
-    snapshot.engine.pid = Some(4711);
+    node_status.engine.pid = Some(4711);
     let pass = |output: &str| HealthCheckResult::pass(HealthCheckMeasurement::Absent, output, now);
-    snapshot.checks[HealthCheckName::EngineProcess] = pass("nats-server is running (pid 4711)");
-    snapshot.checks[HealthCheckName::ShareMounted] =
+    node_status.checks[HealthCheckName::EngineProcess] = pass("nats-server is running (pid 4711)");
+    node_status.checks[HealthCheckName::ShareMounted] =
         pass("//u12345.your-storagebox.de/backup is mounted at /mnt/forest");
     let fault = Fault::new(Reason::RegistryFull, "/mnt/forest is full: 12.5 GB of 12.5 GB");
     let fault = fault.with_remedy("delete something below /mnt/forest");
-    snapshot.checks[HealthCheckName::RegistryEntry] =
+    node_status.checks[HealthCheckName::RegistryEntry] =
         HealthCheckResult::from_fault(HealthStatus::Warn, &fault, HealthCheckMeasurement::Absent, now);
     let fault = Fault::new(Reason::PeerUnreachable, "unreachable: grove-node-2").mark_public();
-    snapshot.checks[HealthCheckName::PeersReachable] =
+    node_status.checks[HealthCheckName::PeersReachable] =
         HealthCheckResult::from_fault(HealthStatus::Warn, &fault, HealthCheckMeasurement::Absent, now);
-    let full_report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock());
+    let full_report = build_report(&node_status, HttpCallerTrustLevel::Trusted, now, wall_clock());
     let text = serde_json::to_string(&full_report).unwrap();
     assert!(secrets.iter().all(|secret| text.contains(secret)), "{text}");
 
     let late = now + Duration::from_secs(60);
     for redacted in [
-        build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, wall_clock()),
-        build_report(&snapshot, HttpCallerTrustLevel::Untrusted, late, wall_clock()),
+        build_report(&node_status, HttpCallerTrustLevel::Untrusted, now, wall_clock()),
+        build_report(&node_status, HttpCallerTrustLevel::Untrusted, late, wall_clock()),
         redact_peer_report(full_report, HttpCallerTrustLevel::Untrusted),
     ] {
         let text = serde_json::to_string(&redacted).unwrap();
         assert!(secrets.iter().all(|secret| !text.contains(secret)), "{text}");
     }
-    let redacted = build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, wall_clock());
+    let redacted = build_report(&node_status, HttpCallerTrustLevel::Untrusted, now, wall_clock());
     assert!(
         redacted.checks[HealthCheckName::PeersReachable].output.contains("grove-node-2"),
         "node names should be public"
@@ -282,10 +282,14 @@ fn health_report_hides_paths_hosts_users_and_pids_from_untrusted_callers() {
 #[test]
 fn all_health_checks_fail_with_reason_starting_before_the_first_probe() {
     let now = Instant::now();
-    let mut snapshot = healthy_snapshot(now);
-    snapshot.checks = CheckResults::new(|_| HealthCheckResult::starting());
-    let report =
-        build_report(&snapshot, HttpCallerTrustLevel::Trusted, now + Duration::from_secs(60), wall_clock());
+    let mut node_status = healthy_node_status(now);
+    node_status.checks = CheckResults::new(|_| HealthCheckResult::starting());
+    let report = build_report(
+        &node_status,
+        HttpCallerTrustLevel::Trusted,
+        now + Duration::from_secs(60),
+        wall_clock(),
+    );
     assert_eq!(report.status, HealthStatus::Fail);
     for (key, check) in report.checks.iter() {
         assert!(check.status == HealthStatus::Fail && check.has_reason(Reason::Starting), "{key}");
@@ -295,11 +299,11 @@ fn all_health_checks_fail_with_reason_starting_before_the_first_probe() {
 #[test]
 fn health_report_warning_says_how_to_fix_the_problem() {
     let now = Instant::now();
-    let mut snapshot = healthy_snapshot(now);
+    let mut node_status = healthy_node_status(now);
     let fault = Fault::new(Reason::RegistryFull, "failed to write /mnt/forest/registry.json: no space left");
-    snapshot.checks[HealthCheckName::RegistryEntry] =
+    node_status.checks[HealthCheckName::RegistryEntry] =
         HealthCheckResult::from_fault(HealthStatus::Warn, &fault, HealthCheckMeasurement::Absent, now);
-    let report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock());
+    let report = build_report(&node_status, HttpCallerTrustLevel::Trusted, now, wall_clock());
     assert_eq!(report.status, HealthStatus::Warn);
     let check = &report.checks[HealthCheckName::RegistryEntry];
     assert!(check.has_reason(Reason::RegistryFull));
@@ -310,13 +314,13 @@ fn health_report_warning_says_how_to_fix_the_problem() {
 #[test]
 fn health_report_gives_untrusted_callers_the_redacted_version_of_an_error_message() {
     let now = Instant::now();
-    let mut snapshot = healthy_snapshot(now);
+    let mut node_status = healthy_node_status(now);
     let fault = Fault::new(Reason::EngineExited, "engine exited; last log line: \"hunter2\"")
         .with_public_message("engine exited");
-    snapshot.checks[HealthCheckName::EngineProcess] =
+    node_status.checks[HealthCheckName::EngineProcess] =
         HealthCheckResult::from_fault(HealthStatus::Fail, &fault, HealthCheckMeasurement::Absent, now);
     let output = |trust| {
-        build_report(&snapshot, trust, now, wall_clock()).checks[HealthCheckName::EngineProcess]
+        build_report(&node_status, trust, now, wall_clock()).checks[HealthCheckName::EngineProcess]
             .output
             .clone()
     };
@@ -334,9 +338,9 @@ fn health_report_notes_unencrypted_cluster_routes_for_nats_server_and_nimsforest
     let nimsforest = NimsforestEngine.properties();
     let cases = [(nats_server, None), (nimsforest, Some("only the firewall protects them"))];
     for (engine, expected) in cases {
-        let mut snapshot = healthy_snapshot(now);
-        snapshot.engine.properties = engine;
-        let notes = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock()).notes;
+        let mut node_status = healthy_node_status(now);
+        node_status.engine.properties = engine;
+        let notes = build_report(&node_status, HttpCallerTrustLevel::Trusted, now, wall_clock()).notes;
         assert_eq!(notes.len(), usize::from(expected.is_some()), "{}: {notes:?}", engine.name);
         if let Some(cause) = expected {
             assert_eq!(notes[0].reason.known(), Some(Reason::RoutesUnencrypted));
@@ -351,7 +355,7 @@ fn full_store_is_a_settled_warning_and_untrusted_callers_see_no_stream_names() {
     use forest_core::streams::{RemedyFacts, StreamHealthReport, StreamProblem};
 
     let now = Instant::now();
-    let mut snapshot = healthy_snapshot(now);
+    let mut node_status = healthy_node_status(now);
     let problem = StreamProblem {
         detail: None,
         since: None,
@@ -368,23 +372,23 @@ fn full_store_is_a_settled_warning_and_untrusted_callers_see_no_stream_names() {
         stream_health: Some(StreamHealthReport { problems: vec![problem], ..StreamHealthReport::default() }),
         ..JetStreamUsageReport::default()
     };
-    snapshot.cluster.jetstream = Some(usage.into());
-    let report = build_report(&snapshot, HttpCallerTrustLevel::Trusted, now, wall_clock());
+    node_status.cluster.jetstream = Some(usage.into());
+    let report = build_report(&node_status, HttpCallerTrustLevel::Trusted, now, wall_clock());
     assert!(report.checks[HealthCheckName::NatsJetstream].has_reason(Reason::StoreFull));
     assert_eq!((report.status, report.is_settled()), (HealthStatus::Warn, true));
     let names_stream = |report: &HealthReport| serde_json::to_string(report).unwrap().contains("PAYROLL");
     assert!(names_stream(&report));
-    assert!(!names_stream(&build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, wall_clock())));
+    assert!(!names_stream(&build_report(&node_status, HttpCallerTrustLevel::Untrusted, now, wall_clock())));
     assert!(!names_stream(&redact_peer_report(report, HttpCallerTrustLevel::Untrusted)));
 }
 
 #[test]
 fn health_report_names_the_client_port_only_if_other_machines_can_reach_it() {
     let now = Instant::now();
-    let mut snapshot = healthy_snapshot(now);
+    let mut node_status = healthy_node_status(now);
     for (listen, port) in [("127.0.0.1:4222", None), ("[::]:4333", Some(4333))] {
-        snapshot.agent.client_listen = listen.parse().unwrap();
-        let report = build_report(&snapshot, HttpCallerTrustLevel::Untrusted, now, Timestamp::UNIX_EPOCH);
+        node_status.agent.client_listen = listen.parse().unwrap();
+        let report = build_report(&node_status, HttpCallerTrustLevel::Untrusted, now, Timestamp::UNIX_EPOCH);
         assert_eq!(report.remote_client_port, port);
     }
 }

@@ -1,4 +1,4 @@
-//! The agent's HTTP server. Responses about this node come from the last published snapshot, so they never wait for the
+//! The agent's HTTP server. Responses about this node come from the last published status, so they never wait for the
 //! share. Only the NATS metrics wait for the engine.
 
 use std::collections::BTreeMap;
@@ -36,14 +36,14 @@ use tokio::sync::Semaphore;
 use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::accept::{HealthListenerLimits, accept, listen};
-use crate::health::caller::{HttpCaller, SnapshotReceiver};
+use crate::health::caller::{HttpCaller, NodeStatusReceiver};
 use crate::health::forest_cache::ForestHealthCache;
 use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::metrics::{self, render_metrics};
 use crate::health::report_cache::HealthReportCache;
 use crate::health::tls::TlsAcceptorCache;
 use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, redact_peer_report};
-use crate::node::NodeStatusSnapshot;
+use crate::node::NodeStatus;
 
 /// State shared by the health server's request handlers.
 #[derive(Clone)]
@@ -82,7 +82,7 @@ pub async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
 
 /// Builds the HTTP router of the health endpoints. The handlers require [`SocketAddr`] connect info.
 pub fn router(
-    snapshots: SnapshotReceiver,
+    status_updates: NodeStatusReceiver,
     forest: Arc<dyn ForestHealthSource>,
     streams: StreamInventoryGatherer,
 ) -> Router {
@@ -99,7 +99,7 @@ pub fn router(
         .route("/metrics", get(get_metrics))
         .route("/targets", get(get_targets))
         .fallback(not_found)
-        .layer(Extension(snapshots))
+        .layer(Extension(status_updates))
         .with_state(HealthHandlerState {
             forest_cache,
             report_cache: Arc::default(),
@@ -109,7 +109,7 @@ pub fn router(
 }
 
 async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    let (status, body) = state.report_cache.get_or_render(&caller.snapshot, caller.trust, Instant::now());
+    let (status, body) = state.report_cache.get_or_render(&caller.node_status, caller.trust, Instant::now());
     let code = if status == HealthStatus::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE)),
@@ -121,14 +121,14 @@ async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller)
 /// `GET /metrics`: the health report for Prometheus, and the NATS metrics for a caller that may see stream names.
 async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
     let trust = caller.scraper_trust(&state.streams.settings);
-    let snapshot = caller.snapshot;
-    let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
-    let problems = if is_watching(&snapshot) {
-        diagnose(&state_of(&snapshot, &*state.forest_cache.get().await)).problems
+    let node_status = caller.node_status;
+    let report = build_report(&node_status, trust, Instant::now(), Timestamp::now());
+    let problems = if is_watching(&node_status) {
+        diagnose(&state_of(&node_status, &*state.forest_cache.get().await)).problems
     } else {
         Vec::new()
     };
-    let own = render_metrics(&report, &snapshot, &problems);
+    let own = render_metrics(&report, &node_status, &problems);
     let headers = [(header::CONTENT_TYPE, metrics::CONTENT_TYPE)];
     if trust == HttpCallerTrustLevel::Untrusted {
         return (headers, own).into_response();
@@ -136,7 +136,7 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
     let permit = Arc::clone(&state.scrapes).acquire_owned().await;
     // The permit is held until the last piece of the servers' metrics has been rendered.
     let pieces =
-        nats_metrics::scrape(&state.streams, &snapshot).await.chain(std::iter::once_with(move || {
+        nats_metrics::scrape(&state.streams, &node_status).await.chain(std::iter::once_with(move || {
             drop(permit);
             own
         }));
@@ -171,12 +171,12 @@ async fn get_targets(State(state): State<HealthHandlerState>, caller: HttpCaller
 /// `GET /livez`: reports whether the agent itself is making progress. The body identifies the agent, so that another
 /// node can check before it replaces a registry entry. It also echoes the caller's source address, which the firewall
 /// may be blocking.
-async fn get_livez(HttpCaller { snapshot, ip, .. }: HttpCaller) -> Response {
-    let status = HttpProbeStatus::pass_if(snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT);
+async fn get_livez(HttpCaller { node_status, ip, .. }: HttpCaller) -> Response {
+    let status = HttpProbeStatus::pass_if(node_status.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT);
     let identity = AgentIdentity {
-        forest_id: snapshot.agent.forest.clone(),
-        node_id: snapshot.agent.node.clone(),
-        instance: snapshot.agent.instance.to_string(),
+        forest_id: node_status.agent.forest.clone(),
+        node_id: node_status.agent.node.clone(),
+        instance: node_status.agent.instance.to_string(),
         process: forest_host::instance_id::process_instance_id().to_owned(),
         caller: ip.to_canonical(),
         time: forest_basics::time::round_to_seconds(Timestamp::now()),
@@ -186,8 +186,8 @@ async fn get_livez(HttpCaller { snapshot, ip, .. }: HttpCaller) -> Response {
 
 /// `GET /readyz`: succeeds if the process, server and JetStream checks all pass. Advisory warnings do not count.
 /// For example, consumers must still reach a full store to drain it, and all servers may be slow at once.
-async fn get_readyz(HttpCaller { snapshot, trust, .. }: HttpCaller) -> Response {
-    let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
+async fn get_readyz(HttpCaller { node_status, trust, .. }: HttpCaller) -> Response {
+    let report = build_report(&node_status, trust, Instant::now(), Timestamp::now());
     let missing: Vec<_> = ReadinessResponse::REQUIRED_CHECKS
         .into_iter()
         .map(|name| (name, &report.checks[name]))
@@ -204,7 +204,7 @@ async fn get_readyz(HttpCaller { snapshot, trust, .. }: HttpCaller) -> Response 
 
 /// `GET /`: the status page. It shows what `/forest` and `/events` reveal to the same caller.
 async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    let HttpCaller { snapshot, trust, .. } = caller;
+    let HttpCaller { node_status, trust, .. } = caller;
     let health_by_node = state.forest_cache.get().await;
     let redact = |health: &NodeHealth| NodeHealth {
         report: redact_peer_report(health.report.clone(), trust),
@@ -213,9 +213,9 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
     let redacted: BTreeMap<_, _> =
         health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
 
-    let forest = snapshot.agent.forest.as_str();
+    let forest = node_status.agent.forest.as_str();
     let adapt = |message: &str, _: Option<&str>| fill_placeholder(message, "FOREST", forest);
-    let mut forest_state = state_of(&snapshot, &redacted);
+    let mut forest_state = state_of(&node_status, &redacted);
     // The name of a host reveals its address.
     if trust == HttpCallerTrustLevel::Untrusted {
         forest_state.hosts = NodeHosts::default();
@@ -236,7 +236,7 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
         state: forest_state,
         diagnosis,
         messages: MessageRenderer { adapt: &adapt },
-        server: StatusPageServer::Agent(snapshot.agent.node.as_str()),
+        server: StatusPageServer::Agent(node_status.agent.node.as_str()),
         events: Vec::new(),
         now: Timestamp::now(),
     };
@@ -248,11 +248,11 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
 }
 
 fn state_of<'a>(
-    snapshot: &'a NodeStatusSnapshot,
+    node_status: &'a NodeStatus,
     nodes: &'a BTreeMap<NodeId, Option<NodeHealth>>,
 ) -> ForestState<'a> {
     forest_state(
-        snapshot,
+        node_status,
         nodes.iter().map(|(node, health)| (node.as_str(), health.as_ref().map(|health| &health.report))),
     )
 }
@@ -295,11 +295,11 @@ async fn get_forest(
     State(state): State<HealthHandlerState>,
     caller: HttpCaller,
 ) -> Json<ForestHealthResponse> {
-    let HttpCaller { snapshot, trust, .. } = caller;
+    let HttpCaller { node_status, trust, .. } = caller;
     let health_by_node = state.forest_cache.get().await;
     let unreachable: Vec<_> =
         health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node.clone()).collect();
-    let status = diagnose(&state_of(&snapshot, &health_by_node)).status;
+    let status = diagnose(&state_of(&node_status, &health_by_node)).status;
     let nodes: Vec<_> = health_by_node
         .iter()
         .map(|(node, health)| {
@@ -307,12 +307,12 @@ async fn get_forest(
             ForestHealthResponseNode { node_id: node.clone(), health: report }
         })
         .collect();
-    Json(ForestHealthResponse { forest_id: snapshot.agent.forest.clone(), status, nodes, unreachable })
+    Json(ForestHealthResponse { forest_id: node_status.agent.forest.clone(), status, nodes, unreachable })
 }
 
 /// `GET /events`: the recent events.
-async fn get_events(HttpCaller { snapshot, trust, .. }: HttpCaller) -> Json<AgentEventsResponse> {
-    Json(AgentEventsResponse { events: redact_events(trust, snapshot.events.all()) })
+async fn get_events(HttpCaller { node_status, trust, .. }: HttpCaller) -> Json<AgentEventsResponse> {
+    Json(AgentEventsResponse { events: redact_events(trust, node_status.events.all()) })
 }
 
 fn redact_events(

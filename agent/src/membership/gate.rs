@@ -100,7 +100,7 @@ impl NodeGate {
         let mut check = GateCheck::new(node, &record.baseline, Instant::now());
         let mut poller = Poller::new(timeout, MAX_POLL_INTERVAL);
         let mut copies = CopyProgress::default();
-        let initial_restarts = self.streams.snapshots.borrow().engine.restarts;
+        let initial_restarts = self.streams.status_updates.borrow().engine.restarts;
 
         let fault = loop {
             self.streams.wait_for_local_replicas(record.baseline.streams.len()).await;
@@ -137,9 +137,9 @@ impl NodeGate {
 
     /// Says how far the engine has got if it is still loading its store, as it may be after a reboot.
     fn describe_store_load(&self, initial_restarts: u64) -> Option<String> {
-        let snapshot = self.streams.snapshots.borrow();
-        let server = &snapshot.checks[HealthCheckName::NatsServer];
-        let restarts = snapshot.engine.restarts.saturating_sub(initial_restarts);
+        let node_status = self.streams.status_updates.borrow();
+        let server = &node_status.checks[HealthCheckName::NatsServer];
+        let restarts = node_status.engine.restarts.saturating_sub(initial_restarts);
         if server.reason != Some(Reason::StoreLoading) || restarts > MAX_RESTARTS_WHILE_LOADING {
             return None;
         }
@@ -259,7 +259,7 @@ impl NodeGate {
             }
         }
 
-        let leads_meta_group = self.streams.snapshots.borrow().cluster.leader.as_deref() == node;
+        let leads_meta_group = self.streams.status_updates.borrow().cluster.leader.as_deref() == node;
         let successor = inventory.node_ids().find(is_intact);
         if leads_meta_group
             && let Some(successor) = successor

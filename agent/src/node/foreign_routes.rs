@@ -41,7 +41,7 @@ impl ForeignRoutes {
         routes: impl IntoIterator<Item = &'a RoutezEntry>,
         complete_for: Option<SignedDocumentVersion>,
     ) -> Self {
-        let Some(snapshot) = &share.registry else { return Self::default() };
+        let Some(last_read) = &share.registry else { return Self::default() };
         let peers = share.peers();
         let mut members = peers.node_ids();
         members.insert(settings.node.to_string());
@@ -57,7 +57,7 @@ impl ForeignRoutes {
         let is_foreign_address =
             |ip: IpAddr| settings.firewall.manage && !ip.is_loopback() && !addresses.contains(&ip);
         let is_removed = |name: &str| {
-            name.parse().is_ok_and(|node| snapshot.registry.tombstone(&settings.forest, &node).is_some())
+            name.parse().is_ok_and(|node| last_read.registry.tombstone(&settings.forest, &node).is_some())
         };
 
         let mut found = Self { complete_for, ..Self::default() };
@@ -112,7 +112,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::node::RegistrySnapshot;
+    use crate::node::ObservedRegistry;
 
     fn find(manages_firewall: bool, name: &str, ip: &str) -> ForeignRoutes {
         let text = format!("{{forest_id: f, node_id: n1, firewall: {{manage: {manages_firewall}}}}}");
@@ -122,7 +122,7 @@ mod tests {
             "nodes": {"f": [{"id": "n1", "ip": "192.0.2.1"}, {"id": "n2", "ip": "192.0.2.2"}]},
         });
         let registry = Registry::parse(registry.to_string().as_bytes()).unwrap();
-        let registry = Some(Arc::new(RegistrySnapshot::new(&settings, registry, None)));
+        let registry = Some(Arc::new(ObservedRegistry::new(&settings, registry, None)));
         let share = ObservedShare { registry, ..ObservedShare::default() };
         let route = RoutezEntry { remote_name: name.to_owned(), ip: ip.to_owned(), ..RoutezEntry::default() };
         ForeignRoutes::find(&settings, &share, &ObservedNetwork::default(), &[route.clone(), route], None)

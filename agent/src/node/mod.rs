@@ -1,6 +1,6 @@
 //! The known state of this node and its forest: plain data and pure functions of it.
 //!
-//! Only the reconciler updates [`ObservedNodeState`] and publishes a [`NodeStatusSnapshot`]. All other code gets copies. This
+//! Only the reconciler updates [`ObservedNodeState`] and publishes a [`NodeStatus`]. All other code gets copies. This
 //! module does not depend on the code that probes, decides or applies.
 
 mod backup;
@@ -20,7 +20,7 @@ pub mod nimsforest;
 mod observed;
 mod probe_result;
 mod share;
-mod snapshot;
+mod status;
 mod step_stats;
 
 pub use backup::{BackupHistory, ScheduledBackupStatus};
@@ -38,10 +38,9 @@ pub use nats_checks::EngineProbeResult;
 pub use network::{NodeAddresses, ObservedNetwork};
 pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
 pub use probe_result::{ClientCounts, MAX_PROBE_DURATION, NodeHealthProbeResult, ProberReport};
-pub use share::{ClusterRecordSnapshot, ObservedShare, RegistrySnapshot, SecretsSnapshot};
-pub use snapshot::{
-    AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClientProxyTarget,
-    ClusterStatusSnapshot, EngineStatusSnapshot, HealthCheckMeasurement, HealthCheckResult,
-    NodeStatusSnapshot, PeerOutage, PeerReachabilityResult,
+pub use share::{ObservedClusterRecord, ObservedRegistry, ObservedSecrets, ObservedShare};
+pub use status::{
+    AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClientProxyTarget, ClusterStatus,
+    EngineStatus, HealthCheckMeasurement, HealthCheckResult, NodeStatus, PeerOutage, PeerReachabilityResult,
 };
 pub use step_stats::ReconcileStatsByStep;

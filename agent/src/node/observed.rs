@@ -16,8 +16,9 @@ use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
 use crate::node::nimsforest::ObservedNimsforest;
 use crate::node::{
-    AcceptedDocument, ClusterRecordSnapshot, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess,
-    ObservedCluster, ObservedEngine, ObservedNetwork, ObservedShare, RegistrySnapshot, SystemAccountEndpoint,
+    AcceptedDocument, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess, ObservedCluster,
+    ObservedClusterRecord, ObservedEngine, ObservedNetwork, ObservedRegistry, ObservedShare,
+    SystemAccountEndpoint,
 };
 use crate::servers::engine::EngineProperties;
 
@@ -107,11 +108,11 @@ pub enum ObservedStateUpdate {
     /// The share directory is unavailable and must not be used.
     ShareDirUnavailable,
     /// A valid registry was read.
-    Registry(Arc<RegistrySnapshot>),
+    Registry(Arc<ObservedRegistry>),
     /// The node follows this signed document.
     Document(AcceptedDocument),
     /// A valid cluster record was read.
-    ClusterRecord(Box<ClusterRecordSnapshot>),
+    ClusterRecord(Box<ObservedClusterRecord>),
     /// Names of the quarantined corrupt registry files that currently exist.
     QuarantinedFiles(Vec<String>),
     /// A recent forgery in the registry or the cluster record.
@@ -220,17 +221,15 @@ impl ObservedNodeState {
                 self.share.latency = latency;
             }
             ObservedStateUpdate::ShareDirUnavailable => self.share.dir = None,
-            ObservedStateUpdate::Registry(snapshot) => self.share.set_registry(snapshot),
+            ObservedStateUpdate::Registry(last_read) => self.share.set_registry(last_read),
             ObservedStateUpdate::Tampering(fault) => self.share.tampering = fault,
             ObservedStateUpdate::ClusterRecord(record) => self.share.set_record(*record),
             ObservedStateUpdate::Document(document) => {
                 let previous = self.share.secrets.take();
                 self.share.set_document(document);
                 // Failures with other files, variables or streams must neither delay a rollback nor be blamed on a fix.
-                if previous.zip(self.share.secrets.as_ref()).is_some_and(|(old, snapshot)| {
-                    old.engine_files != snapshot.engine_files
-                        || old.env != snapshot.env
-                        || old.suspends_nimsforest
+                if previous.zip(self.share.secrets.as_ref()).is_some_and(|(old, new)| {
+                    old.engine_files != new.engine_files || old.env != new.env || old.suspends_nimsforest
                 }) {
                     self.nimsforest.runs.failures = 0;
                 }

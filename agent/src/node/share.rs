@@ -40,13 +40,13 @@ pub struct ObservedShare {
     /// Response time of the share, or `None` if no share is configured.
     pub latency: Option<Duration>,
     /// The last valid registry, read from the share or cached by a previous run.
-    pub registry: Option<Arc<RegistrySnapshot>>,
+    pub registry: Option<Arc<ObservedRegistry>>,
     /// The signed document that the node follows, even if it is no member.
     pub document: Option<AcceptedDocument>,
     /// The last valid cluster record, read from the share or cached by a previous run.
-    pub record: Option<Arc<ClusterRecordSnapshot>>,
+    pub record: Option<Arc<ObservedClusterRecord>>,
     /// What follows from those two. It is `None` unless the document admits the node, and no server starts without it.
-    pub secrets: Option<Arc<SecretsSnapshot>>,
+    pub secrets: Option<Arc<ObservedSecrets>>,
     /// Time at which an idle node last confirmed that the registry and the secrets are as it has read them.
     pub confirmed_at: Option<Instant>,
     /// Names of the quarantined corrupt registry files next to the registry.
@@ -82,7 +82,7 @@ impl ObservedShare {
     }
 
     /// Puts a verified registry into effect.
-    pub fn set_registry(&mut self, registry: Arc<RegistrySnapshot>) {
+    pub fn set_registry(&mut self, registry: Arc<ObservedRegistry>) {
         self.registry = Some(registry);
         self.drop_former_members();
     }
@@ -93,12 +93,12 @@ impl ObservedShare {
             && let Some(registry) = read.registry.without_former_members(document.content())
         {
             let peers = Arc::new(registry.peer_set(&document.content().forest, &document.node));
-            *read = Arc::new(RegistrySnapshot { registry, read_at: read.read_at, peers });
+            *read = Arc::new(ObservedRegistry { registry, read_at: read.read_at, peers });
         }
     }
 
     /// Puts a verified cluster record into effect.
-    pub fn set_record(&mut self, record: ClusterRecordSnapshot) {
+    pub fn set_record(&mut self, record: ObservedClusterRecord) {
         self.record = Some(Arc::new(record));
         self.derive_secrets();
     }
@@ -114,7 +114,7 @@ impl ObservedShare {
 
     fn derive_secrets(&mut self) {
         let sources = self.admitted().zip(self.record.as_deref());
-        self.secrets = sources.map(|(document, record)| Arc::new(SecretsSnapshot::new(document, record)));
+        self.secrets = sources.map(|(document, record)| Arc::new(ObservedSecrets::new(document, record)));
     }
 
     /// Returns whether both the registry and the cluster record were read recently.
@@ -179,7 +179,7 @@ impl ObservedShare {
     /// Returns the peer set from the last valid registry.
     #[must_use]
     pub fn peers(&self) -> Arc<PeerSet> {
-        self.registry.as_ref().map(|snapshot| Arc::clone(&snapshot.peers)).unwrap_or_default()
+        self.registry.as_ref().map(|last_read| Arc::clone(&last_read.peers)).unwrap_or_default()
     }
 
     /// Returns the counter of the operator's last acknowledgement of `loss`.
@@ -189,7 +189,7 @@ impl ObservedShare {
 
     /// Returns the ids of the other nodes in the last valid registry.
     pub(crate) fn peer_ids(&self) -> impl Iterator<Item = &str> {
-        self.registry.iter().flat_map(|snapshot| &snapshot.peers.peers).map(|peer| peer.id.as_str())
+        self.registry.iter().flat_map(|last_read| &last_read.peers.peers).map(|peer| peer.id.as_str())
     }
 
     /// Returns the members in the signed document that have not been removed, registered or not.
@@ -204,11 +204,11 @@ impl ObservedShare {
 
     /// Returns the names of all servers that this forest may have had, including witnesses.
     pub(crate) fn known_server_names(&self) -> BTreeSet<String> {
-        let Some(secrets) = self.secrets.as_ref().map(|snapshot| &snapshot.secrets) else {
+        let Some(secrets) = self.secrets.as_ref().map(|last_read| &last_read.secrets) else {
             return BTreeSet::new();
         };
         let record = secrets.record();
-        let nodes = self.registry.iter().flat_map(|snapshot| snapshot.registry.all_node_ids());
+        let nodes = self.registry.iter().flat_map(|last_read| last_read.registry.all_node_ids());
         let witness_hosts = record.iter().flat_map(|record| {
             let assignment = record.witness.as_ref().map(|assignment| assignment.node.clone());
             assignment.into_iter().chain([record.founder.clone()])
@@ -229,7 +229,7 @@ impl ObservedShare {
 
 /// A verified registry.
 #[derive(Debug, Clone)]
-pub struct RegistrySnapshot {
+pub struct ObservedRegistry {
     /// The registry's contents.
     pub registry: Registry,
     /// Time at which the registry was read from the share, or `None` for the cached copy in `state_dir`.
@@ -238,7 +238,7 @@ pub struct RegistrySnapshot {
     peers: Arc<PeerSet>,
 }
 
-impl RegistrySnapshot {
+impl ObservedRegistry {
     /// Wraps `registry` and derives this node's peer set from it.
     #[must_use]
     pub fn new(settings: &AgentSettings, registry: Registry, read_at: Option<Instant>) -> Self {
@@ -249,7 +249,7 @@ impl RegistrySnapshot {
 
 /// A verified cluster record.
 #[derive(Debug, Clone)]
-pub struct ClusterRecordSnapshot {
+pub struct ObservedClusterRecord {
     pub record: ClusterRecordDocument,
     /// Time at which the record was read from the share, or `None` for the cached copy in `state_dir`.
     pub read_at: Option<Instant>,
@@ -257,7 +257,7 @@ pub struct ClusterRecordSnapshot {
 
 /// The cluster record and the signed document, as far as this node trusts them.
 #[derive(Debug, Clone)]
-pub struct SecretsSnapshot {
+pub struct ObservedSecrets {
     /// The node's key.
     pub key: NodeKey,
     /// The unsealed document, which admits that key.
@@ -291,8 +291,8 @@ pub struct SecretsSnapshot {
     pub read_at: Option<Instant>,
 }
 
-impl SecretsSnapshot {
-    fn new(accepted: &AcceptedDocument, record: &ClusterRecordSnapshot) -> Self {
+impl ObservedSecrets {
+    fn new(accepted: &AcceptedDocument, record: &ObservedClusterRecord) -> Self {
         let authorized = if accepted.is_open() { None } else { Some(accepted.content()) };
         let accounts = match authorized {
             _ if !record.record.record().is_some_and(|record| record.has_named_accounts) => BTreeMap::new(),

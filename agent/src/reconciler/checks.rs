@@ -541,7 +541,7 @@ fn describe_ignored_entries(share: &ObservedShare) -> Option<String> {
 }
 
 fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
-    let last_read = inputs.observed.share.registry.as_ref().and_then(|snapshot| snapshot.read_at);
+    let last_read = inputs.observed.share.registry.as_ref().and_then(|read| read.read_at);
     let last_read = last_read.map(|read_at| inputs.observed.share.known_current_at(read_at));
     let observed_value = last_read.map_or(HealthCheckMeasurement::Absent, HealthCheckMeasurement::Since);
     let Some(record) = inputs.machine.record(ReconcileStepName::Registry) else {

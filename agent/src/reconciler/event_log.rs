@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::state_file::StateFileKind;
-use crate::node::{AgentEventLog, NodeStatusSnapshot};
+use crate::node::{AgentEventLog, NodeStatus};
 
 /// Name of the event log file in `state_dir`.
 pub const FILE_NAME: &str = StateFileKind::EventLog.name();
@@ -33,7 +33,7 @@ pub fn load_events(state_dir: &Path) -> AgentEventLog {
 #[expect(clippy::disallowed_methods, reason = "the delay debounces writes")]
 pub async fn run_event_writer(
     state_dir: PathBuf,
-    mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    mut status_updates: watch::Receiver<Arc<NodeStatus>>,
     stop: CancellationToken,
 ) {
     let path = state_dir.join(FILE_NAME);
@@ -42,14 +42,14 @@ pub async fn run_event_writer(
 
     loop {
         let is_stopping = tokio::select! {
-            changed = snapshots.wait_for(|snapshot| snapshot.events != last_written) => changed.is_err(),
+            changed = status_updates.wait_for(|node_status| node_status.events != last_written) => changed.is_err(),
             () = stop.cancelled() => true,
         };
         if !is_stopping {
             stop.run_until_cancelled(sleep(WRITE_DEBOUNCE_DELAY)).await;
         }
 
-        let events = snapshots.borrow().events.clone();
+        let events = status_updates.borrow().events.clone();
         if events != last_written {
             let result = write_events(path.clone(), &events).await;
             if let Err(err) = &result

@@ -4,7 +4,7 @@
 //! background jobs: [`step_runner`] performs what the pure [`state_machine`] decides, [`schedule`] times the periodic
 //! passes, [`children`] holds the supervisors, [`server_monitor`] detects hung servers, [`diagnosis`] explains why the
 //! engine is not running, [`shutdown`] decides when to exit, and [`publish`] publishes the health [`checks`] in a
-//! [`crate::node::NodeStatusSnapshot`] for the rest of the agent to read.
+//! [`crate::node::NodeStatus`] for the rest of the agent to read.
 //!
 //! The [`steps`] make most changes to the node. These components act independently, so consider them when you reason
 //! about concurrent changes:

@@ -1,4 +1,4 @@
-//! Publishes the reconciler's state as the snapshot, events, systemd's status line and log messages.
+//! Publishes the reconciler's state as the node status, events, systemd's status line and log messages.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use tokio::sync::watch;
 use crate::firewall::policy::peer_addresses;
 use crate::node::nimsforest::role::DesiredNimsforestRole;
 use crate::node::{
-    AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatusSnapshot, EngineStatusSnapshot,
-    NodeHealthProbeResult, NodeStatusSnapshot, ObservedNodeState,
+    AgentEventLog, CheckResults, ClientProxyTarget, ClusterStatus, EngineStatus, NodeHealthProbeResult,
+    NodeStatus, ObservedNodeState,
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::events::{NodeEvent, NodeEventDetector, NodeEventInputs};
@@ -32,8 +32,8 @@ pub struct ReconcilerOutputs {
     /// The observed state, from which the prober takes its targets. The reconciler starts from the channel's initial
     /// value, which holds what a previous run cached.
     pub observed: watch::Sender<ObservedNodeState>,
-    /// The snapshot that `/health` reports.
-    pub snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
+    /// The status that `/health` reports.
+    pub status_updates: watch::Sender<Arc<NodeStatus>>,
     /// The engine's pid.
     pub engine_pid: watch::Sender<Option<u32>>,
 }
@@ -71,9 +71,9 @@ impl NodeStatusPublisher {
         });
     }
 
-    /// Returns the age of the published snapshot.
-    pub(super) fn snapshot_age(&self) -> Duration {
-        self.outputs.snapshots.borrow().last_heartbeat.elapsed()
+    /// Returns the age of the published status.
+    pub(super) fn status_age(&self) -> Duration {
+        self.outputs.status_updates.borrow().last_heartbeat.elapsed()
     }
 
     pub(super) fn publish_engine_pid(&self, pid: Option<u32>) {
@@ -83,7 +83,7 @@ impl NodeStatusPublisher {
     /// Publishes the current state. `step_override` replaces the reconcile step name during shutdown.
     pub(super) fn publish(&mut self, inputs: &HealthCheckInputs<'_>, step_override: Option<AgentStep>) {
         let mut checks = compute_checks(inputs);
-        let previous = Arc::clone(&self.outputs.snapshots.borrow());
+        let previous = Arc::clone(&self.outputs.status_updates.borrow());
         for (check, (_, earlier)) in checks.iter_mut().zip(previous.checks.iter()) {
             check.since =
                 check.reason.map(|_| earlier.since.unwrap_or_else(|| round_to_seconds(Timestamp::now())));
@@ -115,12 +115,12 @@ impl NodeStatusPublisher {
         cpu_history.record(load.cpu_percent, inputs.now);
         let unreachable_since = previous.cluster.next_unreachable_since(&checks, inputs.now);
 
-        let snapshot = NodeStatusSnapshot {
+        let node_status = NodeStatus {
             last_heartbeat: inputs.now,
             boot: read_boot(previous.boot.as_ref()),
             network: inputs.observed.network.clone(),
             step,
-            engine: EngineStatusSnapshot {
+            engine: EngineStatus {
                 properties: EngineProperties::of(inputs.settings),
                 version: version.or_else(|| previous.engine.version.clone()),
                 pid: engine.pid(),
@@ -136,7 +136,7 @@ impl NodeStatusPublisher {
             proxy_target: proxy_target(inputs)
                 .filter(|target| inputs.observed.nimsforest.runs.serving_pid() == Some(target.pid)),
             checks,
-            cluster: ClusterStatusSnapshot {
+            cluster: ClusterStatus {
                 peer_ips: peer_addresses(&inputs.observed.share.peers()).into_iter().collect(),
                 operator_keys: match &inputs.observed.share.document {
                     Some(document) if document.is_open() => document.content().operators.clone(),
@@ -162,15 +162,15 @@ impl NodeStatusPublisher {
             events,
             ..(*previous).clone()
         };
-        self.outputs.snapshots.send_replace(Arc::new(snapshot));
+        self.outputs.status_updates.send_replace(Arc::new(node_status));
     }
 
     /// Records an event if the server that `step` manages has been restarted after a crash.
     pub(super) fn record_server_status(&mut self, step: ReconcileStepName, status: &ChildProcessStatus) {
         if let Some(event) = self.event_detector.observe_server(step, status) {
             self.outputs
-                .snapshots
-                .send_modify(|snapshot| log_and_record(&event, &mut Arc::make_mut(snapshot).events));
+                .status_updates
+                .send_modify(|node_status| log_and_record(&event, &mut Arc::make_mut(node_status).events));
         }
     }
 
@@ -189,15 +189,15 @@ impl NodeStatusPublisher {
 
     /// Records the outcome and duration of applying a reconcile step in the statistics.
     pub(super) fn record_apply(&self, step: ReconcileStepName, succeeded: bool, duration: Duration) {
-        self.outputs.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).step_stats.record(step.as_str(), succeeded, duration);
+        self.outputs.status_updates.send_modify(|node_status| {
+            Arc::make_mut(node_status).step_stats.record(step.as_str(), succeeded, duration);
         });
     }
 
     /// Records an event for an action of the agent itself.
     pub(super) fn record_event(&self, subject: EventSubject, reason: Option<Reason>, message: &str) {
-        self.outputs.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).events.push(subject, EventStatus::Info, reason, message);
+        self.outputs.status_updates.send_modify(|node_status| {
+            Arc::make_mut(node_status).events.push(subject, EventStatus::Info, reason, message);
         });
     }
 }

@@ -141,7 +141,7 @@ impl Reconciler {
                         self.reconcile_now();
                     }
                     // On an idle node, the probe that started at the same tick is about to publish.
-                    skip_publish = timers.is_slow && self.publisher.snapshot_age() < timers.heartbeat.period() * 3 / 2;
+                    skip_publish = timers.is_slow && self.publisher.status_age() < timers.heartbeat.period() * 3 / 2;
                 }
                 Some(job) = self.steps.next_finished() => match job {
                     FinishedStepJob::Checked(name, outcome) => {

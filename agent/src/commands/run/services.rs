@@ -31,7 +31,7 @@ use crate::nimsforest::store_sync::run_store_sync;
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{
-    BackgroundStatus, BinaryDigests, DesiredRunSender, NodeStatusSnapshot, ObservedNodeState, PendingGate,
+    BackgroundStatus, BinaryDigests, DesiredRunSender, NodeStatus, ObservedNodeState, PendingGate,
     ProberReport,
 };
 use crate::reconciler::probe::binaries::publish_digests;
@@ -52,7 +52,7 @@ pub(super) struct ServiceStatusSenders {
 pub(super) struct Services {
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
-    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    status_updates: watch::Receiver<Arc<NodeStatus>>,
     streams: StreamInventoryGatherer,
     events: mpsc::UnboundedSender<String>,
     /// The tasks that can be aborted at any point.
@@ -69,13 +69,17 @@ impl Services {
         outputs: &ReconcilerOutputs,
     ) -> (Self, mpsc::UnboundedReceiver<String>) {
         let observed = outputs.observed.subscribe();
-        let snapshots = outputs.snapshots.subscribe();
+        let status_updates = outputs.status_updates.subscribe();
         let (events, event_rx) = mpsc::unbounded_channel();
         let services = Self {
             settings: Arc::clone(settings),
-            streams: StreamInventoryGatherer::new(Arc::clone(settings), observed.clone(), snapshots.clone()),
+            streams: StreamInventoryGatherer::new(
+                Arc::clone(settings),
+                observed.clone(),
+                status_updates.clone(),
+            ),
             observed,
-            snapshots,
+            status_updates,
             events,
             tasks: JoinSet::new(),
             graceful_tasks: JoinSet::new(),
@@ -92,7 +96,7 @@ impl Services {
     /// Starts to persist the node's events.
     pub(super) fn start_event_log(&mut self) {
         let state_dir = self.settings.state_dir.clone();
-        let writer = event_log::run_event_writer(state_dir, self.snapshots.clone(), self.stop.clone());
+        let writer = event_log::run_event_writer(state_dir, self.status_updates.clone(), self.stop.clone());
         self.graceful_tasks.spawn(writer);
     }
 
@@ -101,13 +105,17 @@ impl Services {
         &mut self,
         webhooks: NimsforestWebhookRelay,
     ) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
-        self.spawn(webhooks.run(Arc::clone(&self.settings), self.observed.clone(), self.snapshots.clone()));
+        self.spawn(webhooks.run(
+            Arc::clone(&self.settings),
+            self.observed.clone(),
+            self.status_updates.clone(),
+        ));
 
         if EngineProperties::of(&self.settings).has_fixed_client_port {
             return Ok(None);
         }
         let address = self.settings.listen.client;
-        let result = NimsforestClientTcpProxy::start(address, self.snapshots.clone(), self.stop.clone());
+        let result = NimsforestClientTcpProxy::start(address, self.status_updates.clone(), self.stop.clone());
         result.map(Some).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
     }
 
@@ -142,12 +150,12 @@ impl Services {
         let exchange = NatsHealthReportExchange::new(
             Arc::clone(&self.settings),
             self.observed.clone(),
-            self.snapshots.clone(),
+            self.status_updates.clone(),
         );
         self.spawn(exchange.clone().serve_requests());
         let exchange = Arc::new(exchange);
 
-        let router = health::router(self.snapshots.clone(), exchange.clone(), self.streams.clone());
+        let router = health::router(self.status_updates.clone(), exchange.clone(), self.streams.clone());
         let tls = health_port_tls(&self.settings, self.observed.clone());
         self.spawn(health::serve(self.settings.listen.health, router, tls));
         exchange
@@ -164,7 +172,7 @@ impl Services {
             settings: Arc::clone(&self.settings),
             config: config.to_owned(),
             observed: self.observed.clone(),
-            snapshots: self.snapshots.clone(),
+            status_updates: self.status_updates.clone(),
             forest_health: forest_health.clone(),
             status: status.clone(),
             events: self.events.clone(),
@@ -175,7 +183,7 @@ impl Services {
         let notifier = Notifier {
             settings: Arc::clone(&self.settings),
             observed: self.observed.clone(),
-            snapshots: self.snapshots.clone(),
+            status_updates: self.status_updates.clone(),
             status,
         };
         self.spawn(notifier.run());
@@ -193,7 +201,7 @@ impl Services {
         self.spawn(fetch_documents_from_peers(
             Arc::clone(&self.settings),
             self.observed.clone(),
-            self.snapshots.clone(),
+            self.status_updates.clone(),
             Arc::clone(reconcile_requests),
         ));
 
@@ -217,7 +225,7 @@ impl Services {
         self.spawn(relay::run_relay(
             Arc::clone(&self.settings),
             self.observed.clone(),
-            self.snapshots.clone(),
+            self.status_updates.clone(),
             self.events.clone(),
         ));
         self.spawn(run_store_sync(Arc::clone(&self.settings), self.observed.clone()));

@@ -26,7 +26,7 @@ impl ControlOperation {
                 return Ok(report);
             }
 
-            if !self.wait_for_snapshot(deadline).await {
+            if !self.wait_for_next_status(deadline).await {
                 let message = format!(
                     "the server did not start within {} s: {}",
                     timeout.as_secs(),

@@ -51,7 +51,7 @@ impl ControlOperation {
             stage = stage.max(self.recorded_leave_stage());
             let description = self.describe_leave_stage(stage, started_at.elapsed());
             let applies =
-                self.daemon.snapshots.borrow().step_stats.succeeded(ReconcileStepName::Leave.as_str());
+                self.daemon.status_updates.borrow().step_stats.succeeded(ReconcileStepName::Leave.as_str());
             if applies != seen_applies {
                 seen_applies = applies;
                 advanced_at = Instant::now();
@@ -60,7 +60,7 @@ impl ControlOperation {
                 return Err(Fault::new(Reason::Leaving, message).with_remedy(STATUS_REMEDY));
             }
             self.note(description);
-            self.next_snapshot().await;
+            self.next_status().await;
         }
     }
 

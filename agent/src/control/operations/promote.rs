@@ -56,7 +56,7 @@ impl ControlOperation {
                 Ok(context) => break context,
                 Err(fault) => fault,
             };
-            if fault.reason == Reason::NotSupported || !self.wait_for_snapshot(catch_up_deadline).await {
+            if fault.reason == Reason::NotSupported || !self.wait_for_next_status(catch_up_deadline).await {
                 return Err(fault);
             }
         };
@@ -87,7 +87,7 @@ impl ControlOperation {
                 request.refresh().await;
             }
 
-            if !self.wait_for_snapshot(start + timeout).await {
+            if !self.wait_for_next_status(start + timeout).await {
                 request.withdraw().await;
                 return Err(timeout_fault(&settings, &lease_stream, timeout, cause).await);
             }

@@ -79,7 +79,7 @@ impl ControlOperation {
             if !self.report().checks[HealthCheckName::EngineProcess].has_reason(Reason::Removed) {
                 return Ok(output(RejoinOutcome::Joining));
             }
-            if !self.wait_for_snapshot(deadline).await {
+            if !self.wait_for_next_status(deadline).await {
                 return Err(Fault::new(Reason::Busy, "the agent still reports this node as removed")
                     .with_remedy(STATUS_REMEDY));
             }
@@ -103,7 +103,7 @@ impl ControlOperation {
             } else {
                 return Ok(());
             };
-            if !self.wait_for_snapshot(deadline).await {
+            if !self.wait_for_next_status(deadline).await {
                 return Err(Fault::new(Reason::Busy, message).with_remedy(remedy));
             }
         }

@@ -223,7 +223,7 @@ impl ControlOperation {
             // A script that did not load stays so until the next start.
             let has_failed_start =
                 is_restarted && report.nimsforest_start.is_some_and(|start| start.error.is_some());
-            if has_failed_start || keeps_failing || !self.wait_for_snapshot(deadline).await {
+            if has_failed_start || keeps_failing || !self.wait_for_next_status(deadline).await {
                 break;
             }
         }

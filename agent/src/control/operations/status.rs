@@ -19,7 +19,7 @@ impl ControlOperation {
             {
                 return report;
             }
-            self.wait_for_snapshot(progress.last_progress_at + wait).await;
+            self.wait_for_next_status(progress.last_progress_at + wait).await;
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitch
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
 use crate::node::nimsforest::relay::NIMSFOREST_DRAIN_TIMEOUT;
 
-/// Interval between queries of the successor's health, which this node's snapshot does not show.
+/// Interval between queries of the successor's health, which this node's status does not show.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for moving NimsForest to another node, which normally takes five to six seconds once NimsForest is idle. If
@@ -43,7 +43,7 @@ impl ControlOperation {
         while !poller.has_timed_out() {
             if self.report().role == NimsforestRole::Active {
                 request.refresh().await;
-                self.wait_for_snapshot(deadline).await;
+                self.wait_for_next_status(deadline).await;
             } else if self.has_start_ended().await {
                 return true;
             } else {
@@ -68,7 +68,7 @@ impl ControlOperation {
                 SuccessorSearch::NotApplicable => return None,
                 SuccessorSearch::NotReady => {}
             }
-            if !self.wait_for_snapshot(deadline).await {
+            if !self.wait_for_next_status(deadline).await {
                 return None;
             }
         }

@@ -23,7 +23,7 @@ impl ControlOperation {
     /// Asks the reconciler to reload the agent, as SIGHUP does. Returns only on failure. After a successful exec, the
     /// new daemon replies.
     pub(super) async fn reload(&mut self) -> Fault {
-        let earlier_events = self.daemon.snapshots.borrow().events.count();
+        let earlier_events = self.daemon.status_updates.borrow().events.count();
         if let Some(signal_requests) = self.daemon.signal_requests.upgrade() {
             // Sending fails only if the daemon is exiting already.
             let _ = signal_requests.send(StopOrReloadSignal::Reload);
@@ -39,11 +39,11 @@ impl ControlOperation {
         let deadline = Instant::now() + RELOAD_TIMEOUT;
         let refused = Some(Reason::ReloadRefused.into());
         loop {
-            let events = self.daemon.snapshots.borrow().events.after(earlier_events);
+            let events = self.daemon.status_updates.borrow().events.after(earlier_events);
             if let Some(refusal) = events.into_iter().find(|event| event.reason == refused) {
                 return Fault::new(Reason::AgentStart, refusal.message);
             }
-            if !self.wait_for_snapshot(deadline).await {
+            if !self.wait_for_next_status(deadline).await {
                 let message = format!("the agent did not restart within {} s", RELOAD_TIMEOUT.as_secs());
                 return Fault::new(Reason::AgentStart, message);
             }
@@ -92,7 +92,7 @@ impl ControlOperation {
     }
 
     async fn wait_for_engine_binary(&self, sha256: Sha256, timeout: Duration) -> Result<(), Fault> {
-        let mut digests = self.daemon.snapshots.borrow().binaries.clone();
+        let mut digests = self.daemon.status_updates.borrow().binaries.clone();
         let installed = digests.wait_for(|digests| digests.installed_engine == Some(sha256));
         let installed = async {
             if installed.await.is_err() {

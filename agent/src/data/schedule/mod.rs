@@ -34,7 +34,7 @@ use forest_host::signals::with_signals_unblocked;
 
 use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
-use crate::node::{BackgroundStatus, NodeStatusSnapshot, ObservedNodeState};
+use crate::node::{BackgroundStatus, NodeStatus, ObservedNodeState};
 
 /// The running binary, even if an upgrade has replaced its file.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
@@ -53,7 +53,7 @@ pub struct Scheduler {
     /// The path of agent.yaml.
     pub config: PathBuf,
     pub observed: watch::Receiver<ObservedNodeState>,
-    pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    pub status_updates: watch::Receiver<Arc<NodeStatus>>,
     pub forest_health: Arc<dyn ForestHealthSource>,
     /// Receives the state of the jobs for `/health`.
     pub status: watch::Sender<BackgroundStatus>,
@@ -184,15 +184,15 @@ impl Scheduler {
             return None;
         }
 
-        let snapshot = Arc::clone(&self.snapshots.borrow());
+        let node_status = Arc::clone(&self.status_updates.borrow());
         let is_serving = [HealthCheckName::NatsServer, HealthCheckName::NatsJetstream]
             .into_iter()
-            .all(|name| snapshot.checks[name].status != HealthStatus::Fail);
+            .all(|name| node_status.checks[name].status != HealthStatus::Fail);
         if !is_serving {
             return None;
         }
 
-        let routed = snapshot.peers().filter(|peer| peer.has_route);
+        let routed = node_status.peers().filter(|peer| peer.has_route);
         Some(routed.filter(|peer| peer.node.as_str() < self.settings.node.as_str()).count())
     }
 

@@ -30,7 +30,7 @@ use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::config::AgentSettings;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState, SystemAccountEndpoint};
+use crate::node::{NodeStatus, ObservedNodeState, SystemAccountEndpoint};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::meta_log::MetaGroupLog;
 use crate::servers::ingress::{ingress_monitor_address, ingress_server_name};
@@ -61,7 +61,7 @@ const MAX_CONCURRENT_LISTINGS: usize = 32;
 pub struct StreamInventoryGatherer {
     pub settings: Arc<AgentSettings>,
     pub observed: watch::Receiver<ObservedNodeState>,
-    pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    pub status_updates: watch::Receiver<Arc<NodeStatus>>,
     /// The callers that wait for the monitor's next inventory.
     pub(super) health_requests: watch::Sender<Vec<oneshot::Sender<StreamHealthReport>>>,
     latest: Arc<Mutex<Option<CachedInventory>>>,
@@ -89,12 +89,12 @@ impl StreamInventoryGatherer {
     pub fn new(
         settings: Arc<AgentSettings>,
         observed: watch::Receiver<ObservedNodeState>,
-        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+        status_updates: watch::Receiver<Arc<NodeStatus>>,
     ) -> Self {
         Self {
             settings,
             observed,
-            snapshots,
+            status_updates,
             health_requests: watch::Sender::default(),
             latest: Arc::default(),
             shared_connections: watch::Sender::new(None),
@@ -308,8 +308,11 @@ impl StreamInventoryGatherer {
     /// Connects to the local server with a client that reaches every account.
     pub async fn connect(&self) -> NatsResult<NatsClient> {
         // NimsForest listens on a random port.
-        let address =
-            self.snapshots.borrow().proxy_target.map_or(self.settings.listen.client, |target| target.address);
+        let address = self
+            .status_updates
+            .borrow()
+            .proxy_target
+            .map_or(self.settings.listen.client, |target| target.address);
         Ok(self.with_accounts(NatsClient::connect(address, PHASE_TIMEOUT).await?))
     }
 
@@ -358,7 +361,7 @@ impl StreamInventoryGatherer {
 
         let local = (self.settings.node.to_string(), None);
         let nodes = peers.iter().map(|peer| (peer.id.to_string(), Some(peer))).chain([local]);
-        let down = down_peers(&self.snapshots.borrow());
+        let down = down_peers(&self.status_updates.borrow());
         let mut reads = Vec::new();
         for (node, peer) in nodes {
             let reader = &reader;
@@ -640,8 +643,8 @@ async fn expire(latest: Arc<Mutex<Option<CachedInventory>>>) {
 }
 
 /// Returns the ids of the peers that the health probe reports as down.
-fn down_peers(snapshot: &NodeStatusSnapshot) -> BTreeSet<String> {
-    snapshot.peers().filter(|peer| peer.is_down()).map(|peer| peer.node.clone()).collect()
+fn down_peers(node_status: &NodeStatus) -> BTreeSet<String> {
+    node_status.peers().filter(|peer| peer.is_down()).map(|peer| peer.node.clone()).collect()
 }
 
 fn without_consumers(streams: Vec<String>) -> AssignedStreams {

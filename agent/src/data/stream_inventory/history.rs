@@ -51,9 +51,9 @@ impl StreamInventoryGatherer {
 
     /// A node has a new store after its machine was recreated, and after `restart --accept-empty-store`.
     fn store_generations(&self) -> BTreeMap<String, String> {
-        let Some(snapshot) = self.observed.borrow().share.registry.clone() else { return BTreeMap::new() };
+        let Some(last_read) = self.observed.borrow().share.registry.clone() else { return BTreeMap::new() };
         let forest = &self.settings.forest;
-        let generations = snapshot.registry.entries(forest).into_iter().map(|entry| {
+        let generations = last_read.registry.entries(forest).into_iter().map(|entry| {
             let emptied = entry.store_reset_at().unwrap_or_default();
             (entry.id.clone(), format!("{}/{emptied}", entry.instance().unwrap_or_default()))
         });

@@ -26,7 +26,7 @@ use super::backup_search::BackupSearch;
 use super::stalled_origins::{find_stalled, restart_stalled};
 use super::suspect_leaders::SuspectLeaderGuard;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
-use crate::node::NodeStatusSnapshot;
+use crate::node::NodeStatus;
 
 /// Number of nodes of a forest that monitor its streams.
 const MONITORING_NODES: usize = 2;
@@ -62,20 +62,20 @@ struct StreamChangeIndicators {
 }
 
 impl StreamChangeIndicators {
-    fn new(snapshot: &NodeStatusSnapshot, monitor: &StreamMonitor) -> Self {
-        let routed = snapshot.peers().filter(|peer| peer.has_route && !peer.is_down());
+    fn new(node_status: &NodeStatus, monitor: &StreamMonitor) -> Self {
+        let routed = node_status.peers().filter(|peer| peer.has_route && !peer.is_down());
         let routed_peers: Vec<_> = routed.map(|peer| peer.node.clone()).collect();
-        let rank = routed_peers.iter().filter(|peer| peer.as_str() < snapshot.agent.node.as_str()).count();
-        let usage = snapshot.cluster.jetstream.as_deref();
+        let rank = routed_peers.iter().filter(|peer| peer.as_str() < node_status.agent.node.as_str()).count();
+        let usage = node_status.cluster.jetstream.as_deref();
         let is_serving =
-            usage.is_some() && snapshot.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
+            usage.is_some() && node_status.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
         Self {
             is_monitoring_node: is_serving && (rank < MONITORING_NODES || monitor.has_rollback()),
             routed_peers,
             is_command_running: monitor.gatherer.observed.borrow().share.is_command_running(),
             acknowledgements: [AcknowledgedLoss::Messages, AcknowledgedLoss::Planned]
                 .map(|loss| monitor.gatherer.acknowledgement(loss)),
-            meta_leader: snapshot.cluster.leader.clone(),
+            meta_leader: node_status.cluster.leader.clone(),
             local_streams: usage.map(|usage| usage.streams),
             store_pressure: usage
                 .map(|usage| usage.stores().map(|(_, store)| (store.is_nearly_full(), store.is_full()))),
@@ -120,8 +120,8 @@ impl StreamMonitor {
         let mut settings = inventory.streams.iter().filter_map(|stream| stream.settings.as_ref());
         let is_self_contained = settings.all(|settings| settings.external_origins.is_empty());
         self.idle_interval = if is_self_contained { IDLE_GATHER_INTERVAL } else { EXTERNAL_ORIGIN_INTERVAL };
-        let snapshot = Arc::clone(&self.gatherer.snapshots.borrow());
-        let spec = snapshot.authorized_spec();
+        let node_status = Arc::clone(&self.gatherer.status_updates.borrow());
+        let spec = node_status.authorized_spec();
         if inventory.listing_error.is_none() {
             self.drift = spec.map(|spec| find_drift(spec, &inventory, &responses)).unwrap_or_default();
         }
@@ -210,13 +210,13 @@ pub async fn run_stream_monitor(
         events,
         causes: BTreeMap::new(),
     };
-    let mut snapshots = gatherer.snapshots.clone();
+    let mut status_updates = gatherer.status_updates.clone();
     let mut suspects = SuspectLeaderGuard::default();
     let mut requests = gatherer.health_requests.subscribe();
 
     loop {
         let callers = gatherer.health_requests.send_replace(Vec::new());
-        let indicators = StreamChangeIndicators::new(&snapshots.borrow(), &monitor);
+        let indicators = StreamChangeIndicators::new(&status_updates.borrow(), &monitor);
         let mut interval = IDLE_GATHER_INTERVAL;
         if indicators.is_monitoring_node {
             let started_at = Instant::now();
@@ -263,8 +263,8 @@ pub async fn run_stream_monitor(
             drop(callers);
         }
 
-        let change =
-            snapshots.wait_for(|snapshot| StreamChangeIndicators::new(snapshot, &monitor) != indicators);
+        let change = status_updates
+            .wait_for(|node_status| StreamChangeIndicators::new(node_status, &monitor) != indicators);
         let is_stopping = tokio::select! {
             change = timeout(interval, change) => matches!(change, Ok(Err(_))),
             _ = requests.wait_for(|callers| !callers.is_empty()) => false,

@@ -42,7 +42,7 @@ fn format_rules(table: &NftTable) -> Vec<String> {
 }
 
 #[test]
-fn nft_rules_match_the_snapshot_when_monitoring_is_restricted_to_listed_networks() {
+fn nft_rules_match_the_expected_text_when_monitoring_is_restricted_to_listed_networks() {
     let extra_config = "firewall: { monitoring_from: [10.1.2.3/8, \"2001:db8::7\"] }\n";
     insta::assert_snapshot!(format_rules(&table(extra_config, &[("n-2", "fd00::2")])).join("\n"), @r"
     forward: ip daddr == 169.254.169.254; tcp dport == 80; drop # metadata service: no containers or VMs

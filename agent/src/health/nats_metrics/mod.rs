@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use self::jetstream::JetStreamSamples;
 use crate::config::{AgentSettings, FirewallAllowedSources};
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::node::NodeStatusSnapshot;
+use crate::node::NodeStatus;
 
 /// Timeout for reading the servers. The health port must begin its response within five seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,14 +28,10 @@ const VARZ_TEXTS: [&str; 6] = ["server_id", "server_name", "version", "domain", 
 const VARZ_TIMES: [&str; 2] = ["start", "config_load_time"];
 
 /// Returns whether `ip` may read the engine's monitoring port, which reveals all that these metrics do.
-pub(super) fn is_monitoring_source(
-    ip: IpAddr,
-    settings: &AgentSettings,
-    snapshot: &NodeStatusSnapshot,
-) -> bool {
+pub(super) fn is_monitoring_source(ip: IpAddr, settings: &AgentSettings, node_status: &NodeStatus) -> bool {
     let contains = |network: &IpNet| network.contains(&ip.to_canonical());
     let mut signed =
-        snapshot.authorized_spec().into_iter().flat_map(|spec| spec.monitoring_from.iter().flatten());
+        node_status.authorized_spec().into_iter().flat_map(|spec| spec.monitoring_from.iter().flatten());
     match &settings.firewall.monitoring_from {
         FirewallAllowedSources::Any => true,
         FirewallAllowedSources::Nets(networks) => networks.iter().any(contains),
@@ -51,11 +47,11 @@ pub(super) fn is_monitoring_source(
 /// times larger than its data.
 pub(super) async fn scrape(
     servers: &StreamInventoryGatherer,
-    snapshot: &NodeStatusSnapshot,
+    node_status: &NodeStatus,
 ) -> impl Iterator<Item = String> + use<> {
     let address = servers.settings.listen.monitor;
     let monitor = MonitoringClient::new(READ_TIMEOUT).ok();
-    let has_ingress = snapshot.network.ingress_endpoint.is_some();
+    let has_ingress = node_status.network.ingress_endpoint.is_some();
     let (engine, jsz, ingress) = tokio::join!(
         async { monitor.as_ref()?.complete_varz(address).await.ok() },
         async { monitor.as_ref()?.jsz_with_consumers(address).await.ok() },
@@ -69,9 +65,9 @@ pub(super) async fn scrape(
     let is_complete = engine.is_some() && jsz.is_some() && ingress.is_some() == has_ingress;
 
     let limit =
-        snapshot.authorized_spec().map_or(&MetricsSpec::default(), |spec| &spec.metrics).series_limit();
+        node_status.authorized_spec().map_or(&MetricsSpec::default(), |spec| &spec.metrics).series_limit();
     let jetstream =
-        jsz.map(|jsz| JetStreamSamples::new(jsz, snapshot.agent.node.as_str(), limit)).unwrap_or_default();
+        jsz.map(|jsz| JetStreamSamples::new(jsz, node_status.agent.node.as_str(), limit)).unwrap_or_default();
 
     let mut text = render_varz(engine.iter().chain(&ingress));
     for (name, help, value) in [

@@ -31,7 +31,7 @@ use crate::config::AgentSettings;
 use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::full_report;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
-use crate::node::{BackgroundStatus, NodeStatusSnapshot, ObservedNodeState};
+use crate::node::{BackgroundStatus, NodeStatus, ObservedNodeState};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of messages in a round. Chat services allow about one message per second.
@@ -47,7 +47,7 @@ const FAILURE_TTL: Duration = Duration::from_mins(2);
 pub struct Notifier {
     pub settings: Arc<AgentSettings>,
     pub observed: watch::Receiver<ObservedNodeState>,
-    pub snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    pub status_updates: watch::Receiver<Arc<NodeStatus>>,
     /// Receives the ledger for `/health`.
     pub status: watch::Sender<BackgroundStatus>,
 }
@@ -109,7 +109,7 @@ impl Notifier {
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
-            let is_watching = is_watching(&self.snapshots.borrow());
+            let is_watching = is_watching(&self.status_updates.borrow());
             let failure = messages.last_failure.as_ref().or(heartbeats.last_failure.as_ref());
             let report = if is_watching {
                 Some(NotificationReport {
@@ -132,9 +132,9 @@ impl Notifier {
                 continue;
             };
 
-            let snapshot = Arc::clone(&self.snapshots.borrow());
+            let node_status = Arc::clone(&self.status_updates.borrow());
             let responses = responses.iter().map(|(node, report)| (node.as_str(), report.as_ref()));
-            let forest = NotifierRound::new(forest_state(&snapshot, responses));
+            let forest = NotifierRound::new(forest_state(&node_status, responses));
             responding_nodes = forest.state.reports().map(|report| report.node_id.to_string()).collect();
             sightings.record(forest.problems(), forest.state.is_command_running);
             ledger.value.merge(forest.state.reports().filter_map(|report| report.notifications.as_ref()));
@@ -192,7 +192,7 @@ impl Notifier {
         let mut nodes = Vec::new();
         for node in document.admitted_nodes() {
             if *node == self.settings.node {
-                nodes.push((node.to_string(), Some(full_report(&self.snapshots.borrow()))));
+                nodes.push((node.to_string(), Some(full_report(&self.status_updates.borrow()))));
             } else if let Some(peer) = peers.peers.iter().find(|peer| peer.id.as_str() == node.as_str()) {
                 let agent = AgentEndpoint::of_peer(peer, document)?;
                 queries.push(async move { (node.to_string(), fetch_health(agent).await.ok()) });

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
     use crate::health::forest_state::forest_state;
     use crate::health::report::full_report;
-    use crate::health::report::tests::snapshot_with_supplied_certificate;
+    use crate::health::report::tests::status_with_supplied_certificate;
 
     /// Returns the health of the streams, as `/health` has it, when the consumers with these `numbers` are stuck.
     fn stuck_consumers(numbers: std::ops::Range<u64>) -> StreamHealthReport {
@@ -218,13 +218,13 @@ mod tests {
     #[test]
     fn each_stuck_consumer_is_notified_and_resolved_by_itself() {
         const ID: &str = "consumer_stuck/JOBS > 20";
-        let snapshot = snapshot_with_supplied_certificate(80);
-        let mut report = full_report(&snapshot);
+        let node_status = status_with_supplied_certificate(80);
+        let mut report = full_report(&node_status);
         report.leader = Some("grove-node-1".to_owned());
         let timeline = [19..20, 19..21, 0..21, 0..5].map(stuck_consumers);
 
         let [before, second, crowded, recovered] = timeline.each_ref().map(|health| {
-            let state = forest_state(&snapshot, [("grove-node-1", Some(&report))].into_iter());
+            let state = forest_state(&node_status, [("grove-node-1", Some(&report))].into_iter());
             NotifierRound::new(ForestState { streams: Some(health), ..state })
         });
 
@@ -236,11 +236,11 @@ mod tests {
 
     #[test]
     fn expiring_supplied_certificate_is_notified_although_no_command_waits_for_it() {
-        let snapshot = snapshot_with_supplied_certificate(10);
-        let report = full_report(&snapshot);
+        let node_status = status_with_supplied_certificate(10);
+        let report = full_report(&node_status);
 
         let round =
-            NotifierRound::new(forest_state(&snapshot, [("grove-node-1", Some(&report))].into_iter()));
+            NotifierRound::new(forest_state(&node_status, [("grove-node-1", Some(&report))].into_iter()));
 
         assert!(round.problems().contains_key("supplied_certificate_expiring"), "{:?}", round.problems());
         assert!(report.is_settled(), "{report:?}");

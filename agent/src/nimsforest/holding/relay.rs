@@ -26,7 +26,7 @@ use crate::nimsforest::drain::{self, NimsforestDrainError, NimsforestInput};
 use crate::nimsforest::streams::{STORED_NOTICE_SUBJECTS, holding_stream_config};
 use crate::nimsforest::watchdog::wait_for;
 use crate::node::nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
-use crate::node::{ClientProxyTarget, NodeStatusSnapshot, ObservedNodeState};
+use crate::node::{ClientProxyTarget, NodeStatus, ObservedNodeState};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::stream_names::{
     HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS,
@@ -78,7 +78,7 @@ impl HeldMessageQueue {
 struct HeldMessageRelay {
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
-    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    status_updates: watch::Receiver<Arc<NodeStatus>>,
     handle: HeldMessageRelayHandle,
     cached_client: CachedNatsClient,
 }
@@ -88,7 +88,7 @@ struct HeldMessageRelay {
 pub async fn run_relay(
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
-    snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    status_updates: watch::Receiver<Arc<NodeStatus>>,
     events: mpsc::UnboundedSender<String>,
 ) {
     if !EngineProperties::of(&settings).has_standby_server {
@@ -99,7 +99,7 @@ pub async fn run_relay(
     let mut relay = HeldMessageRelay {
         settings: Arc::clone(&settings),
         observed,
-        snapshots,
+        status_updates,
         handle,
         cached_client: CachedNatsClient::default(),
     };
@@ -133,16 +133,16 @@ pub async fn run_relay(
 impl HeldMessageRelay {
     /// Returns the NimsForest process that should receive the held messages now.
     fn release_target(&self) -> Option<ClientProxyTarget> {
-        let target = self.snapshots.borrow().proxy_target;
+        let target = self.status_updates.borrow().proxy_target;
         target.filter(|target| !self.handle.is_drain_requested(target.pid))
     }
 
     /// Waits until a drain is pending or the release target differs from `current`.
     async fn wait_for_change(&self, current: Option<ClientProxyTarget>) {
-        let mut snapshots = self.snapshots.clone();
+        let mut status_updates = self.status_updates.clone();
         let target_changed = async {
             while self.release_target() == current {
-                if snapshots.changed().await.is_err() {
+                if status_updates.changed().await.is_err() {
                     // The agent is shutting down.
                     std::future::pending::<()>().await;
                 }
@@ -262,7 +262,7 @@ impl HeldMessageRelay {
     }
 
     fn client_address(&self, pid: u32) -> NatsResult<SocketAddr> {
-        let target = self.snapshots.borrow().proxy_target.filter(|target| target.pid == pid);
+        let target = self.status_updates.borrow().proxy_target.filter(|target| target.pid == pid);
         let no_port =
             || NatsServerRequestError::new("failed to connect to NimsForest", "its port is unknown");
         Ok(target.ok_or_else(no_port)?.address)

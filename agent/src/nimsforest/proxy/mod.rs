@@ -5,7 +5,7 @@
 //! ```text
 //!   clients ──► listen.client ──► listener ──► relay ──► NimsForest's port
 //!                                  ▲
-//!      reconciler snapshots ───────┘   (the current process and its client address)
+//!      published status ───────────┘   (the current process and its client address)
 //! ```
 //!
 //! The proxy runs on its own thread, so that heavy traffic cannot delay the agent. It listens only while NimsForest
@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::listener::{ProxyLimits, ProxyListener};
-use crate::node::NodeStatusSnapshot;
+use crate::node::NodeStatus;
 
 /// The reason why the proxy cannot accept clients. It is `None` if the proxy works or has no target.
 pub type ProxyErrorReceiver = watch::Receiver<Option<Arc<str>>>;
@@ -46,7 +46,7 @@ impl NimsforestClientTcpProxy {
     /// `stop` is cancelled.
     pub fn start(
         listen: SocketAddr,
-        snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+        status_updates: watch::Receiver<Arc<NodeStatus>>,
         stop: CancellationToken,
     ) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -54,7 +54,7 @@ impl NimsforestClientTcpProxy {
         let (error_tx, listen_error) = watch::channel(None);
         let listener = ProxyListener { listen, limits: ProxyLimits::for_current_process(), error_tx };
         let thread = std::thread::Builder::new().name("clients".to_owned()).spawn(move || {
-            runtime.block_on(stop.run_until_cancelled(run_proxy(&listener, snapshots, release_rx)));
+            runtime.block_on(stop.run_until_cancelled(run_proxy(&listener, status_updates, release_rx)));
         })?;
         Ok(Self { thread, release_tx, listen_error })
     }
@@ -91,18 +91,18 @@ impl ProxyPortReleaseHandle {
 /// exits.
 async fn run_proxy(
     listener: &ProxyListener,
-    mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    mut status_updates: watch::Receiver<Arc<NodeStatus>>,
     mut release_rx: ReleaseRequests,
 ) {
-    // Pid for which the port was released. It is ignored even if a stale snapshot still names it.
+    // Pid for which the port was released. It is ignored even if a stale status still names it.
     let mut released = None;
     loop {
-        let published = snapshots.borrow_and_update().proxy_target;
+        let published = status_updates.borrow_and_update().proxy_target;
         let target = published.filter(|target| Some(target.pid) != released);
         // `select!` drops the forwarding future before it runs a branch, so the port is closed by then.
         let request = tokio::select! {
             never = listener.forward(target) => match never {},
-            changed = snapshots.wait_for(|snapshot| snapshot.proxy_target != published) => match changed {
+            changed = status_updates.wait_for(|node_status| node_status.proxy_target != published) => match changed {
                 Ok(_) => None,
                 Err(_) => return,
             },

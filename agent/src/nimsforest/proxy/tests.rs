@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::relay::ProxyConnectionTimeouts;
 use super::*;
-use crate::health::test_snapshot;
+use crate::health::test_node_status;
 use crate::node::ClientProxyTarget;
 
 /// Timeout for operations that should complete immediately.
@@ -36,21 +36,21 @@ fn free_address() -> SocketAddr {
 struct NimsforestClientProxyFixture {
     listen: SocketAddr,
     proxy: NimsforestClientTcpProxy,
-    snapshots: watch::Sender<Arc<NodeStatusSnapshot>>,
+    status_updates: watch::Sender<Arc<NodeStatus>>,
     stop: CancellationToken,
 }
 
 impl NimsforestClientProxyFixture {
     fn new(listen: SocketAddr) -> Self {
-        let (snapshots, published) = watch::channel(Arc::new(test_snapshot(Instant::now())));
+        let (status_updates, published) = watch::channel(Arc::new(test_node_status(Instant::now())));
         let stop = CancellationToken::new();
         let proxy = NimsforestClientTcpProxy::start(listen, published, stop.clone()).unwrap();
-        Self { listen, proxy, snapshots, stop }
+        Self { listen, proxy, status_updates, stop }
     }
 
     fn set_target(&self, pid: u32, address: SocketAddr) {
-        self.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).proxy_target = Some(ClientProxyTarget { pid, address });
+        self.status_updates.send_modify(|node_status| {
+            Arc::make_mut(node_status).proxy_target = Some(ClientProxyTarget { pid, address });
         });
     }
 
@@ -132,7 +132,7 @@ fn client_proxy_port_can_be_bound_as_soon_as_the_proxy_has_released_it() {
         assert!(is_closed(client));
         drop(listener);
     }
-    // The last snapshot still names the released process.
+    // The last status still names the released process.
     assert!(TcpStream::connect(fixture.listen).is_err());
 }
 

@@ -26,7 +26,7 @@ use super::proxy::ProxyPortReleaseHandle;
 use crate::config::AgentSettings;
 use crate::health;
 use crate::node::nimsforest::startup::parse_go_listen_address;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState};
+use crate::node::{NodeStatus, ObservedNodeState};
 use crate::servers::engine::nimsforest::watched_subjects::DEFAULT_CONFIG_PATHS;
 use crate::servers::engine::{EngineProperties, launch_options};
 
@@ -72,17 +72,17 @@ impl NimsforestWebhookRelay {
         mut self,
         settings: Arc<AgentSettings>,
         observed: watch::Receiver<ObservedNodeState>,
-        mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+        mut status_updates: watch::Receiver<Arc<NodeStatus>>,
     ) {
         if !EngineProperties::of(&settings).has_standby_server {
             return;
         }
 
-        // The duty that ended with a release. A stale snapshot may still ask for it.
+        // The duty that ended with a release. A stale status may still ask for it.
         let mut released = None;
         loop {
-            let snapshot = Arc::clone(&snapshots.borrow_and_update());
-            let duty = current_duty(&snapshot, &observed);
+            let node_status = Arc::clone(&status_updates.borrow_and_update());
+            let duty = current_duty(&node_status, &observed);
             self.fault.send_replace(None);
             let work = async {
                 match duty {
@@ -97,7 +97,7 @@ impl NimsforestWebhookRelay {
             // `select!` drops the work before it runs a branch, so the port is closed by then.
             let request = tokio::select! {
                 never = work => match never {},
-                has_changed = wait_for_other_duty(&mut snapshots, &observed, duty) => {
+                has_changed = wait_for_other_duty(&mut status_updates, &observed, duty) => {
                     if !has_changed {
                         return;
                     }
@@ -115,17 +115,14 @@ impl NimsforestWebhookRelay {
     }
 }
 
-fn current_duty(
-    snapshot: &NodeStatusSnapshot,
-    observed: &watch::Receiver<ObservedNodeState>,
-) -> WebhookRelayDuty {
-    match (snapshot.role, snapshot.engine.pid) {
+fn current_duty(node_status: &NodeStatus, observed: &watch::Receiver<ObservedNodeState>) -> WebhookRelayDuty {
+    match (node_status.role, node_status.engine.pid) {
         (NimsforestRole::Standby, Some(standby_pid)) => WebhookRelayDuty::Accept { standby_pid },
         (NimsforestRole::Active, Some(pid)) => {
             let observed = observed.borrow();
             let runs = &observed.nimsforest.runs;
             let startup = runs.startup().filter(|startup| runs.pid() == Some(pid) && startup.operational);
-            match (snapshot.proxy_target, startup.and_then(|startup| startup.webhook_address)) {
+            match (node_status.proxy_target, startup.and_then(|startup| startup.webhook_address)) {
                 (Some(target), Some(webhooks)) => {
                     WebhookRelayDuty::Deliver { server: target.address, webhooks }
                 }
@@ -138,13 +135,13 @@ fn current_duty(
 
 /// Waits until this node's duty is no longer `duty`. Returns `false` if the reconciler has exited.
 async fn wait_for_other_duty(
-    snapshots: &mut watch::Receiver<Arc<NodeStatusSnapshot>>,
+    status_updates: &mut watch::Receiver<Arc<NodeStatus>>,
     observed: &watch::Receiver<ObservedNodeState>,
     duty: WebhookRelayDuty,
 ) -> bool {
-    while snapshots.changed().await.is_ok() {
-        let snapshot = Arc::clone(&snapshots.borrow_and_update());
-        if current_duty(&snapshot, observed) != duty {
+    while status_updates.changed().await.is_ok() {
+        let node_status = Arc::clone(&status_updates.borrow_and_update());
+        if current_duty(&node_status, observed) != duty {
             return true;
         }
     }

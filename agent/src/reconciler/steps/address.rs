@@ -15,7 +15,7 @@ use forest_host::network::sticky::StickyAddressSelector;
 use forest_host::network::{HostNetwork, netlink};
 
 use crate::config::{AgentSettings, NodeAddressSetting};
-use crate::node::{NodeAddresses, ObservedNodeState, ObservedStateUpdate, RegistrySnapshot};
+use crate::node::{NodeAddresses, ObservedNodeState, ObservedRegistry, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Time after boot during which the machine's IP addresses may still appear, one address family after another.
@@ -124,7 +124,7 @@ fn is_host_booting() -> bool {
 }
 
 impl ReconcileStep for NodeAddressSelectionStep {
-    type Inputs = Option<Arc<RegistrySnapshot>>;
+    type Inputs = Option<Arc<ObservedRegistry>>;
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
         observed.share.registry.clone()

@@ -138,14 +138,17 @@ impl ReconcileStep for EngineReconcileStep {
     async fn check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
         let step = self.clone();
-        let snapshot = observed.clone();
+        let observed_copy = observed.clone();
         let store = RunningEngineStore::observe(&self.settings, &observed);
         let comparison = run_blocking(move || {
             let restart_needed =
                 store.and_then(|store| store.restart_needed_fault(&step.settings)).or_else(|| {
-                    snapshot.witness.pid.and_then(|_| server_options::witness_restart_fault(&step.settings))
+                    observed_copy
+                        .witness
+                        .pid
+                        .and_then(|_| server_options::witness_restart_fault(&step.settings))
                 });
-            Ok((restart_needed, step.compare(&snapshot, id_conflict)))
+            Ok((restart_needed, step.compare(&observed_copy, id_conflict)))
         })
         .await;
         let (restart_needed, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));

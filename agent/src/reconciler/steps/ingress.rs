@@ -327,9 +327,10 @@ impl IngressServerReconcileStep {
         let step = self.clone();
         let blocking_spec = spec.clone();
         let blocking_clients = clients.clone();
-        let snapshot = observed.clone();
+        let observed_copy = observed.clone();
         let method =
-            run_blocking(move || step.update_method(&blocking_spec, &blocking_clients, &snapshot)).await?;
+            run_blocking(move || step.update_method(&blocking_spec, &blocking_clients, &observed_copy))
+                .await?;
         validate_and_stage(&spec, &self.settings, &observed.share).await?;
 
         self.control.request_run(&spec.command);
@@ -433,8 +434,8 @@ impl ReconcileStep for IngressServerReconcileStep {
 
     async fn check(self, observed: IngressStepInputs) -> ReconcileStepCheckOutcome {
         let step = self.clone();
-        let snapshot = observed.clone();
-        let comparison = run_blocking(move || step.compare(&snapshot)).await;
+        let observed_copy = observed.clone();
+        let comparison = run_blocking(move || step.compare(&observed_copy)).await;
         let blocked_listener = match &comparison {
             Ok((DesiredIngressServer::Run(_, clients), _)) => {
                 listeners::omitted(&observed.share, clients).pop()
@@ -490,8 +491,8 @@ impl ReconcileStep for IngressServerReconcileStep {
             return Err(fault);
         }
         let step = self.clone();
-        let snapshot = observed.clone();
-        let (desired, decision) = run_blocking(move || step.compare(&snapshot)).await?;
+        let observed_copy = observed.clone();
+        let (desired, decision) = run_blocking(move || step.compare(&observed_copy)).await?;
         match (desired, decision) {
             (_, ReconcileDecision::InSync(detail)) => Ok(detail),
             (_, ReconcileDecision::Waiting(fault)) => Err(fault),

@@ -349,8 +349,8 @@ impl ReconcileStep for NodeLeaveReconcileStep {
 
     async fn apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
         let step = self.clone();
-        let snapshot = observed.clone();
-        let work = run_blocking(move || Ok(step.pending_work(&snapshot))).await?;
+        let observed_copy = observed.clone();
+        let work = run_blocking(move || Ok(step.pending_work(&observed_copy))).await?;
         let (action, request, record) = match work {
             PendingNodeLeaveWork::Nothing(cause) => return Ok(cause.to_owned()),
             PendingNodeLeaveWork::FinishAfterEngineStops => {

@@ -44,7 +44,7 @@ use sha2::{Digest, Sha256};
 use crate::config::AgentSettings;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::node::{ClusterRecordSnapshot, DesiredRunSender, ObservedShare, SecretsSnapshot};
+use crate::node::{DesiredRunSender, ObservedClusterRecord, ObservedSecrets, ObservedShare};
 use crate::servers::engine::version::BinaryVersionCache;
 
 pub use address::NodeAddressSelectionStep;
@@ -172,12 +172,12 @@ pub fn restore_cached_secrets(settings: &AgentSettings, share: &mut ObservedShar
         && let Some(VerifiedClusterRecord { record, .. }) =
             VerifiedClusterRecord::from_own_copy(&cached, document.content())
     {
-        share.set_record(ClusterRecordSnapshot { record, read_at: None });
+        share.set_record(ObservedClusterRecord { record, read_at: None });
     }
 }
 
 /// Returns what was last in effect, or `None` unless the node is a member of a bootstrapped forest. Blocks.
-pub fn cached_secrets(settings: &AgentSettings) -> Option<SecretsSnapshot> {
+pub fn cached_secrets(settings: &AgentSettings) -> Option<ObservedSecrets> {
     let mut share = ObservedShare::default();
     restore_cached_secrets(settings, &mut share);
     share.secrets.map(Arc::unwrap_or_clone)

@@ -36,7 +36,7 @@ use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::removal_delay::NodeRemovalDelay;
 use crate::membership::removal_marker;
 use crate::node::{
-    AcceptedDocument, NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate, RegistrySnapshot,
+    AcceptedDocument, NodeAddresses, ObservedNodeState, ObservedRegistry, ObservedShare, ObservedStateUpdate,
 };
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::downgrade_guard;
@@ -502,7 +502,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         let unsigned =
             view.describe_unsigned_entries().map(|message| Fault::new(Reason::EntryUnsigned, message));
         updates.extend([
-            ObservedStateUpdate::Registry(Arc::new(RegistrySnapshot::new(
+            ObservedStateUpdate::Registry(Arc::new(ObservedRegistry::new(
                 settings,
                 registry.clone(),
                 Some(Instant::now()),

@@ -26,7 +26,7 @@ use crate::membership::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
 use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
 use crate::membership::removal_marker::removed_fault;
 use crate::node::{
-    ClusterRecordSnapshot, ObservedClusterMember, ObservedNodeState, ObservedShare, ObservedStateUpdate,
+    ObservedClusterMember, ObservedClusterRecord, ObservedNodeState, ObservedShare, ObservedStateUpdate,
 };
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;
@@ -270,7 +270,7 @@ impl SecretsStore {
         let mut updates = vec![ObservedStateUpdate::Tampering(tampering)];
         if view.record.record().is_some() {
             let read_at = if view.problem.is_none() { Some(Instant::now()) } else { None };
-            let parsed = ClusterRecordSnapshot { record: view.record.clone(), read_at };
+            let parsed = ObservedClusterRecord { record: view.record.clone(), read_at };
             updates.push(ObservedStateUpdate::ClusterRecord(Box::new(parsed)));
         }
 

@@ -47,8 +47,8 @@ impl AuxiliaryServerBinary {
     /// Downloads the nats-server binary for the witness, ingress or standby server if necessary.
     pub(super) async fn download_if_needed(&self, share: &ObservedShare) -> Result<(), Fault> {
         let this = self.clone();
-        let snapshot = share.clone();
-        let pending = run_blocking(move || this.pending_download(&snapshot)).await?;
+        let share_copy = share.clone();
+        let pending = run_blocking(move || this.pending_download(&share_copy)).await?;
         let (Some(_), Some(downloader)) = (pending, &self.downloader) else {
             return Ok(());
         };

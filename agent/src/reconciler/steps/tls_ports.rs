@@ -18,7 +18,7 @@ use tokio::net::TcpSocket;
 use super::blocking::run_blocking;
 use crate::config::AgentSettings;
 use crate::health;
-use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate, SecretsSnapshot};
+use crate::node::{ObservedNetwork, ObservedNodeState, ObservedSecrets, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::{EngineProperties, launch_options};
 use crate::tls_proxy::{TlsProxy, TlsProxyConfig};
@@ -238,7 +238,7 @@ impl ReservedPorts {
 }
 
 /// Returns the chain and the key of the supplied certificate, or else of the node's own.
-fn client_certificate(secrets: &SecretsSnapshot, network: &ObservedNetwork) -> Result<Arc<Secret>, Fault> {
+fn client_certificate(secrets: &ObservedSecrets, network: &ObservedNetwork) -> Result<Arc<Secret>, Fault> {
     if let Some(supplied) = &secrets.clients.certificate {
         return Ok(Arc::new(supplied.chain_and_key()));
     }

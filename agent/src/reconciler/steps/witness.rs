@@ -319,8 +319,8 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
         }
 
         let step = self.clone();
-        let snapshot = observed.clone();
-        let comparison = run_blocking(move || step.compare(&snapshot)).await?;
+        let observed_copy = observed.clone();
+        let comparison = run_blocking(move || step.compare(&observed_copy)).await?;
         let action = match comparison.decision {
             ReconcileDecision::Pending(_, action) => action,
             ReconcileDecision::InSync(detail) => return Ok(detail),

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::agent_client::AgentEndpoint;
 use crate::config::AgentSettings;
-use crate::node::{NodeStatusSnapshot, ObservedNodeState, ObservedShare};
+use crate::node::{NodeStatus, ObservedNodeState, ObservedShare};
 use crate::reconciler::steps::{BuiltInShare, deliver_document, run_blocking};
 
 /// Pause between two requests while a check suggests that the node has missed a change.
@@ -27,7 +27,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 8;
 pub async fn fetch_documents_from_peers(
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
-    mut snapshots: watch::Receiver<Arc<NodeStatusSnapshot>>,
+    mut status_updates: watch::Receiver<Arc<NodeStatus>>,
     reconcile_requests: Arc<Notify>,
 ) {
     // The requests use the protocol of the built-in share on every kind of share, because that authenticates both nodes.
@@ -50,8 +50,11 @@ pub async fn fetch_documents_from_peers(
             }
         }
         tokio::time::sleep(TROUBLED_INTERVAL).await;
-        let _ =
-            tokio::time::timeout(QUIET_INTERVAL, snapshots.wait_for(|snapshot| is_troubled(snapshot))).await;
+        let _ = tokio::time::timeout(
+            QUIET_INTERVAL,
+            status_updates.wait_for(|node_status| is_troubled(node_status)),
+        )
+        .await;
     }
 }
 
@@ -70,7 +73,7 @@ fn peers_to_ask(settings: &AgentSettings, share: &ObservedShare) -> Option<(u64,
     Some((if is_superseded { 0 } else { document.counter }, agents))
 }
 
-fn is_troubled(snapshot: &NodeStatusSnapshot) -> bool {
+fn is_troubled(node_status: &NodeStatus) -> bool {
     let checks = [HealthCheckName::PeersReachable, HealthCheckName::RegistryEntry];
-    checks.into_iter().any(|name| snapshot.checks[name].status != HealthStatus::Pass)
+    checks.into_iter().any(|name| node_status.checks[name].status != HealthStatus::Pass)
 }

@@ -38,8 +38,8 @@ impl EngineReconcileStep {
         }
 
         let step = self.clone();
-        let snapshot = observed.clone();
-        let (desired, decision, _) = run_blocking(move || step.compare(&snapshot, id_conflict)).await?;
+        let observed_copy = observed.clone();
+        let (desired, decision, _) = run_blocking(move || step.compare(&observed_copy, id_conflict)).await?;
         let action = match decision {
             ReconcileDecision::Pending(_, action) => action,
             ReconcileDecision::InSync(detail) => return Ok(detail),

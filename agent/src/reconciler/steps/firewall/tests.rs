@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::firewall::policy::tests::{registry, settings};
 use crate::firewall::tools::{FirewallToolError, UfwFiles};
-use crate::node::{NodeAddresses, RegistrySnapshot};
+use crate::node::{NodeAddresses, ObservedRegistry};
 use crate::reconciler::steps::ErasedReconcileStep;
 
 /// An in-memory fake of a machine's firewall.
@@ -147,7 +147,7 @@ impl FirewallFixture {
 
     fn set_registry_nodes(&mut self, nodes: &[(&str, &str)]) {
         self.observed.share.registry =
-            Some(Arc::new(RegistrySnapshot::new(&self.step.settings, registry(nodes), None)));
+            Some(Arc::new(ObservedRegistry::new(&self.step.settings, registry(nodes), None)));
     }
 
     async fn check(&mut self) -> Result<ReconcileStepSyncStatus, Fault> {

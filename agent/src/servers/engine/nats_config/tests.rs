@@ -53,7 +53,7 @@ fn engine_role() -> NatsServerRole<'static> {
 }
 
 #[test]
-fn rendered_nats_server_config_matches_the_snapshot() {
+fn rendered_nats_server_config_matches_the_expected_text() {
     let routes = ["[fd00::2]:6222".parse().unwrap(), "10.0.0.3:6222".parse().unwrap()];
     insta::assert_snapshot!(render(Path::new("/var/lib/nimsforest/jetstream"), engine_role(), &routes), @r#"
     # written by forest-agent; changes are overwritten

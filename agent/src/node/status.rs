@@ -1,4 +1,4 @@
-//! The snapshot that the reconciler publishes. It holds the latest known value of everything that `/health` reports.
+//! The status that the reconciler publishes. It holds the latest known value of everything that `/health` reports.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -29,14 +29,14 @@ use crate::servers::engine::EngineProperties;
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]
-pub struct NodeStatusSnapshot {
+pub struct NodeStatus {
     pub agent: AgentInstanceInfo,
     /// Time at which the reconciler last made progress.
     pub last_heartbeat: Instant,
     pub step: AgentStep,
     pub network: ObservedNetwork,
-    pub engine: EngineStatusSnapshot,
-    pub cluster: ClusterStatusSnapshot,
+    pub engine: EngineStatus,
+    pub cluster: ClusterStatus,
     /// This node's NimsForest role.
     pub role: NimsforestRole,
     /// Target of the client proxy. It is `None` if the engine listens on the client port itself, is not running, or
@@ -58,7 +58,7 @@ pub struct NodeStatusSnapshot {
     pub step_stats: ReconcileStatsByStep,
 }
 
-impl NodeStatusSnapshot {
+impl NodeStatus {
     /// Returns the result of the latest probe of each peer.
     pub fn peers(&self) -> impl Iterator<Item = &PeerReachabilityResult> {
         self.checks[HealthCheckName::PeersReachable].peers.iter().flatten()
@@ -107,7 +107,7 @@ pub struct AgentInstanceInfo {
 
 /// This node's part in the cluster, for `/health`.
 #[derive(Debug, Clone, Default)]
-pub struct ClusterStatusSnapshot {
+pub struct ClusterStatus {
     /// Addresses of the peers, which may see more detail than untrusted callers.
     pub peer_ips: Arc<[IpAddr]>,
     /// The pinned operator keys or the key of an open forest, whose holders see as much as the peers.
@@ -136,8 +136,8 @@ pub struct ClusterStatusSnapshot {
     pub server_config: Option<ServerConfigProgress>,
 }
 
-impl ClusterStatusSnapshot {
-    /// Returns the value of `unreachable_since` for the snapshot that follows this one at `now` with these `checks`.
+impl ClusterStatus {
+    /// Returns the value of `unreachable_since` for the status that follows this one at `now` with these `checks`.
     pub fn next_unreachable_since(&self, checks: &CheckResults, now: Instant) -> BTreeMap<String, Instant> {
         let peers = checks[HealthCheckName::PeersReachable].peers.iter().flatten();
         let since = |node: &str| self.unreachable_since.get(node).copied().unwrap_or(now);
@@ -158,7 +158,7 @@ pub struct ClientProxyTarget {
 
 /// Engine details for `/health`.
 #[derive(Debug, Clone, Default)]
-pub struct EngineStatusSnapshot {
+pub struct EngineStatus {
     /// Properties of the configured engine.
     pub properties: &'static EngineProperties,
     /// Server version, as reported on the monitoring port.

@@ -19,6 +19,7 @@ pub enum RequestFailureKind {
     Tls,
     /// This machine has rejected the server's certificate.
     Certificate(CertificateRejection),
+    /// Any other cause, such as a timeout or a name that does not resolve.
     Other,
 }
 
@@ -31,6 +32,7 @@ pub enum CertificateRejection {
     NoRoots,
     /// It does not have the key that the client was told to expect.
     OtherKey,
+    /// Any other cause, such as an unknown issuer or a wrong name.
     Other,
 }
 
@@ -38,6 +40,7 @@ pub enum CertificateRejection {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct RequestFailure {
+    /// The class of the cause, on which callers base their decisions.
     pub kind: RequestFailureKind,
     /// Only the root cause, because the outer errors of the HTTP client repeat the URL.
     pub message: String,

@@ -147,6 +147,9 @@ impl WebDavBackend {
     }
 
     /// Reads up to `length` bytes of a file from `offset`. The result is shorter only at the end of the file.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read, or if the server ignores the range.
     pub fn read_range(&self, path: &str, offset: u64, length: u64) -> Result<Vec<u8>, RegistryBackendError> {
         let op = RegistryBackendOp::Read;
         let url = self.location.url(path);

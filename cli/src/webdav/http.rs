@@ -35,14 +35,18 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct HttpRequest {
     /// HTTP method, such as `GET` or `MKCOL`.
     pub method: &'static str,
+    /// The absolute URL, without credentials.
     pub url: Url,
     /// HTTP request headers, excluding authentication.
     pub headers: Vec<(&'static str, String)>,
+    /// The whole body, which is empty if the request has none.
     pub body: Vec<u8>,
 }
 
+/// An HTTP response, with the headers that the backend needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HttpResponse {
+    /// The HTTP status code.
     pub status: u16,
     /// Value of the `ETag` header.
     pub etag: Option<String>,
@@ -50,6 +54,7 @@ pub struct HttpResponse {
     pub last_modified: Option<String>,
     /// Value of the `Location` header.
     pub location: Option<String>,
+    /// The whole body.
     pub body: Vec<u8>,
 }
 
@@ -114,8 +119,10 @@ impl HttpTransportError {
     }
 }
 
+/// A login for HTTP basic authentication.
 #[derive(Debug, Clone)]
 pub struct WebDavCredentials {
+    /// The user name, such as that of a Storage Box subaccount.
     pub username: String,
     /// The WebDAV password. It is sent only over TLS or to a loopback address.
     pub password: Secret,

@@ -59,10 +59,12 @@ impl WebDavRegistryUrl {
         Ok(Self { dir, file })
     }
 
+    /// Returns the decoded name of the file, such as `registry.json`.
     pub fn file(&self) -> &str {
         &self.file
     }
 
+    /// Returns the URL of the file's directory, with a trailing slash.
     pub fn dir(&self) -> &Url {
         &self.dir
     }
@@ -72,6 +74,7 @@ impl WebDavRegistryUrl {
         decoded_segments(&self.dir)
     }
 
+    /// Returns the server's name or address, without the port. An IPv6 address is in brackets.
     pub fn host(&self) -> &str {
         self.dir.host_str().unwrap_or_default()
     }

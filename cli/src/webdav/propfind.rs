@@ -30,6 +30,7 @@ pub enum WebDavListingError {
     /// The WebDAV listing does not include the requested resource.
     #[error("the server's directory listing does not include the requested path")]
     ResourceMissing,
+    /// The requested resource is not a collection.
     #[error("the path is a file, not a directory")]
     NotADirectory,
     /// The WebDAV listing has no modification time for the requested file or directory.
@@ -47,6 +48,9 @@ struct WebDavListingEntry {
 
 /// Returns the names in the directory at `url`. The listing must include the directory itself as a collection, so that
 /// an unrelated response is never mistaken for an empty directory.
+///
+/// # Errors
+/// Fails if the XML is malformed or truncated, or does not describe a directory at `url`.
 pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, WebDavListingError> {
     let requested_path = decoded_segments(url);
     let entries = parse_entries(xml, url)?;
@@ -60,6 +64,9 @@ pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, WebDavListingEr
 }
 
 /// Returns the modification time of the resource at `url`, by the server's clock.
+///
+/// # Errors
+/// Fails if the XML is malformed or truncated, or has no time for `url`.
 pub fn parse_modified(xml: &[u8], url: &Url) -> Result<Timestamp, WebDavListingError> {
     let entries = parse_entries(xml, url)?;
     find_requested(&entries, url)?.modified.ok_or(WebDavListingError::NoModificationTime)

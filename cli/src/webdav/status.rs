@@ -14,6 +14,7 @@ pub struct WebDavStatusError {
 }
 
 impl WebDavStatusError {
+    /// Describes the `response` to a request with the HTTP `method`.
     pub fn new(method: &'static str, response: &HttpResponse) -> Self {
         Self { status: response.status, method, location: response.location.clone() }
     }

@@ -40,6 +40,9 @@ pub struct WebDavArtifactStore {
 
 impl WebDavArtifactStore {
     /// Creates a WebDAV upload client for the directory of `location`.
+    ///
+    /// # Errors
+    /// Fails if TLS cannot be initialized.
     pub fn new(
         location: WebDavRegistryUrl,
         credentials: WebDavCredentials,
@@ -55,6 +58,9 @@ impl WebDavArtifactStore {
     }
 
     /// Returns whether a file exists.
+    ///
+    /// # Errors
+    /// Fails if the server still refuses the request or does not respond after three retries.
     pub async fn exists(&self, path: &str) -> Result<bool, Fault> {
         let head = || async {
             let response = self.request(Method::HEAD, path).timeout(REQUEST_TIMEOUT).send().await;

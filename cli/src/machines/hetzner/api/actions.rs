@@ -35,7 +35,7 @@ impl HetznerClient {
     /// by ID.
     ///
     /// # Errors
-    /// Returns an [`HetznerApiError`] if polling fails or the actions do not finish in time.
+    /// Returns a [`HetznerApiError`] if polling fails or the actions do not finish in time.
     pub async fn wait_for_actions(
         &self,
         actions: impl IntoIterator<Item = HetznerAction>,

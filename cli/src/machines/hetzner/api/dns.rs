@@ -9,7 +9,9 @@ use super::{HetznerApiError, HetznerClient};
 /// A registered domain.
 #[derive(Debug, Clone, Deserialize)]
 pub struct DnsZone {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
+    /// The domain, such as `example.org`.
     pub name: String,
     /// The TTL in seconds of the record sets that have none.
     pub ttl: u64,
@@ -22,17 +24,22 @@ pub struct DnsZone {
 pub struct DnsRecordSet {
     /// The name within the zone, or `@` for the zone itself.
     pub name: String,
+    /// The record type, such as `A` or `AAAA`.
     #[serde(rename = "type")]
     pub kind: String,
     /// The TTL in seconds.
     pub ttl: Option<u64>,
+    /// The records of the set.
     #[serde(default, deserialize_with = "or_default")]
     pub records: Vec<DnsRecord>,
 }
 
+/// One record of a [`DnsRecordSet`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsRecord {
+    /// The record's data, such as an IP address.
     pub value: String,
+    /// A note that the API stores with the record. It is empty if there is none.
     #[serde(default, deserialize_with = "or_default")]
     pub comment: String,
 }

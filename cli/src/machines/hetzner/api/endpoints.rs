@@ -20,6 +20,7 @@ const PER_PAGE: &str = "50";
 /// Page limit that guards against endless pagination.
 const MAX_PAGES: usize = 400;
 
+/// Client for the Cloud API. Its requests share the limits on their rate and concurrency.
 pub struct HetznerClient {
     pub(super) transport: HetznerHttpTransport,
     /// URL path at which the status of Hetzner's asynchronous actions is polled.
@@ -29,6 +30,7 @@ pub struct HetznerClient {
 /// Hetzner's response to a request to create a server.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CreateServerResponse {
+    /// The new server, which is not ready until its [actions](Self::actions) have finished.
     pub server: CloudServer,
     action: HetznerAction,
     next_actions: Option<Vec<HetznerAction>>,
@@ -48,6 +50,9 @@ pub fn label_selector(labels: &[(&str, &str)]) -> String {
 
 impl HetznerClient {
     /// Creates a Hetzner Cloud API client.
+    ///
+    /// # Errors
+    /// Fails if TLS cannot be initialized.
     pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, reqwest::Error> {
         Ok(Self { transport: HetznerHttpTransport::new(credentials, timing)?, actions_path: "actions" })
     }
@@ -68,7 +73,7 @@ impl HetznerClient {
     /// Creates a Hetzner Cloud server.
     ///
     /// # Errors
-    /// Returns an [`HetznerApiError`] if the request fails. If no response arrived, the server may have been created anyway.
+    /// Returns a [`HetznerApiError`] if the request fails. If no response arrived, the server may have been created anyway.
     pub async fn create_server(
         &self,
         params: &CreateServerRequest,

@@ -92,25 +92,35 @@ impl HetznerErrorCode {
     }
 }
 
-/// A failed Hetzner API request or asynchronous action. `request` holds the method and the URL.
+/// A failed Hetzner API request or asynchronous action.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HetznerApiError {
     /// The Hetzner API rejected the request.
     #[error("{request} was rejected: {message}")]
     Rejected {
+        /// The method and the URL.
         request: String,
+        /// The HTTP status code.
         status: u16,
         /// The Hetzner API's error code.
         code: HetznerErrorCode,
+        /// The API's explanation, on one line.
         message: String,
     },
-    /// No response arrived from the Hetzner API. The request `may_have_arrived` unless the connection was refused, the
-    /// name did not resolve, or the certificate was not trusted.
+    /// No response arrived from the Hetzner API.
     #[error("no response to {request}: {cause}")]
-    NoResponse { request: String, may_have_arrived: bool, cause: RequestFailure },
+    NoResponse {
+        /// The method and the URL.
+        request: String,
+        /// True unless the connection was refused, the name did not resolve, or the certificate was not trusted.
+        may_have_arrived: bool,
+        /// The failure of the connection.
+        cause: RequestFailure,
+    },
     /// The Hetzner API's response does not have the expected format.
     #[error("invalid response to {request}: {cause}")]
     InvalidResponse {
+        /// The method and the URL.
         request: String,
         /// Description of what is wrong with the Hetzner API's response.
         cause: String,
@@ -122,6 +132,7 @@ pub enum HetznerApiError {
         command: String,
         /// The Hetzner API's error code.
         code: HetznerErrorCode,
+        /// The API's explanation, on one line.
         message: String,
     },
     /// Asynchronous Hetzner actions did not finish in time.
@@ -183,6 +194,7 @@ impl HetznerApiError {
         }
     }
 
+    /// Returns the reason code under which the failure is reported.
     pub fn reason(&self) -> Reason {
         match self {
             Self::Rejected { code, status, .. } => code.reason(*status),

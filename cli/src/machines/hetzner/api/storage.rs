@@ -19,7 +19,9 @@ use super::types::{
 /// A Hetzner Storage Box: hosted file storage that is accessible over SMB and WebDAV.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct StorageBox {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
+    /// The name that the Hetzner console shows.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     /// `active`, `initializing` or `locked`.
@@ -29,14 +31,19 @@ pub struct StorageBox {
     pub username: Option<String>,
     /// Host name of the Storage Box. `None` while the box is being created.
     pub server: Option<String>,
+    /// The labels, by which a listing can select the resource.
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
+    /// The protocols and networks from which the account can log in.
     #[serde(default, deserialize_with = "or_default")]
     pub access_settings: StorageBoxAccessSettings,
+    /// The protection against deletion.
     #[serde(default, deserialize_with = "or_default")]
     pub protection: ResourceProtection,
+    /// The name of its [`StorageBoxType`].
     #[serde(default, deserialize_with = "or_default")]
     pub storage_box_type: NamedHetznerResource,
+    /// The data center location, such as `fsn1`.
     #[serde(default, deserialize_with = "or_default")]
     pub location: NamedHetznerResource,
 }
@@ -72,12 +79,15 @@ impl StorageBoxAccessSettings {
 /// A Hetzner Storage Box product, with its capacity and prices.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct StorageBoxType {
+    /// The product's name, such as `bx11`.
     pub name: String,
     /// Capacity of the Storage Box type, in bytes.
     #[serde(default)]
     pub size: u64,
+    /// Prices of the type, by location.
     #[serde(default, deserialize_with = "or_default")]
     pub prices: Vec<HetznerLocationPrice>,
+    /// Deprecation notice, if the type is being retired.
     pub deprecation: Option<DeprecationNotice>,
 }
 
@@ -86,6 +96,9 @@ pub struct StorageBoxClient(pub(super) HetznerClient);
 
 impl StorageBoxClient {
     /// Creates a client for Hetzner's Storage Box API.
+    ///
+    /// # Errors
+    /// Fails if TLS cannot be initialized.
     pub fn new(credentials: HetznerApiCredentials, timing: HetznerApiTiming) -> Result<Self, reqwest::Error> {
         let client = HetznerClient::new(credentials, timing)?;
         Ok(Self(HetznerClient { actions_path: "storage_boxes/actions", ..client }))
@@ -109,7 +122,7 @@ impl StorageBoxClient {
     /// Orders a Storage Box with the access settings that forests require. Billing starts immediately.
     ///
     /// # Errors
-    /// Returns an [`HetznerApiError`] if the request fails. If no response arrived, the box may have been created anyway.
+    /// Returns a [`HetznerApiError`] if the request fails. If no response arrived, the box may have been created anyway.
     pub async fn create_box(
         &self,
         name: &str,

@@ -15,6 +15,7 @@ use super::types::{HetznerAction, ResourceLabels, or_default};
 /// A Storage Box subaccount: a separate login that is confined to one directory.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct StorageBoxSubaccount {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
     /// The Storage Box subaccount's user name, such as `u1337-sub2`. `None` while the account is being created.
     pub username: Option<String>,
@@ -24,10 +25,13 @@ pub struct StorageBoxSubaccount {
     /// The directory that the subaccount can access, relative to the root of the Storage Box.
     #[serde(default, deserialize_with = "or_default")]
     pub home_directory: String,
+    /// The labels, by which a listing can select the resource.
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
+    /// The protocols and networks from which the account can log in.
     #[serde(default, deserialize_with = "or_default")]
     pub access_settings: StorageBoxAccessSettings,
+    /// The time of creation, by Hetzner's clock.
     pub created: Option<Timestamp>,
 }
 
@@ -58,7 +62,7 @@ impl StorageBoxClient {
     /// Hetzner creates `home_directory` if it is missing, and shows `description` in its console.
     ///
     /// # Errors
-    /// Returns an [`HetznerApiError`] if the request fails. If no response arrived, the account may have been created anyway.
+    /// Returns a [`HetznerApiError`] if the request fails. If no response arrived, the account may have been created anyway.
     pub async fn create_subaccount(
         &self,
         storage_box: u64,

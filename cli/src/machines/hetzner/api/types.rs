@@ -19,24 +19,32 @@ pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Defaul
     Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
+/// A virtual machine in the project.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CloudServer {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
     /// Name of the server, unique within the Hetzner project.
     pub name: String,
+    /// The state of the machine, which says nothing about its operating system.
     #[serde(default)]
     pub status: CloudServerStatus,
+    /// The addresses on the internet.
     #[serde(default, deserialize_with = "or_default")]
     pub public_net: ServerPublicAddresses,
+    /// One entry for each private network to which the server is attached.
     #[serde(default, deserialize_with = "or_default")]
     pub private_net: Vec<ServerPrivateAddress>,
     /// The server's type, which the catalogue may no longer list.
     #[serde(default, deserialize_with = "or_default")]
     pub server_type: HetznerServerType,
+    /// The data center location, such as `fsn1`.
     #[serde(default, deserialize_with = "or_default")]
     pub location: NamedHetznerResource,
+    /// The labels, by which a listing can select the resource.
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
+    /// The protection against deletion.
     #[serde(default, deserialize_with = "or_default")]
     pub protection: ResourceProtection,
 }
@@ -49,17 +57,21 @@ pub struct ResourceProtection {
     pub delete: bool,
 }
 
+/// The state of a server's virtual machine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CloudServerStatus {
     /// The Hetzner server is being created.
     Initializing,
+    /// The Hetzner server is being powered on.
     Starting,
     /// The Hetzner server is powered on.
     Running,
+    /// The Hetzner server is being powered off.
     Stopping,
     /// The Hetzner server is powered off.
     Off,
+    /// The Hetzner server is being deleted.
     Deleting,
     /// A Hetzner server status that has no variant of its own.
     #[default]
@@ -113,6 +125,7 @@ impl CloudServer {
         self.public_net.ipv6.as_ref().and_then(|net| first_host_address(&net.ip)).map(IpAddr::V6)
     }
 
+    /// Returns the server's public IPv4 address, if it has one.
     pub fn address_v4(&self) -> Option<IpAddr> {
         self.public_net.ipv4.as_ref().and_then(|net| net.ip.parse().ok())
     }
@@ -128,6 +141,7 @@ fn first_host_address(network: &str) -> Option<Ipv6Addr> {
 /// A Hetzner API resource of which only the name is needed.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct NamedHetznerResource {
+    /// The name, which is empty if the response has none.
     #[serde(default)]
     pub name: String,
 }
@@ -135,10 +149,12 @@ pub struct NamedHetznerResource {
 /// An asynchronous operation of the Hetzner API.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct HetznerAction {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
     /// Name of the asynchronous Hetzner operation, such as `create_server`.
     #[serde(default, deserialize_with = "or_default")]
     pub command: String,
+    /// The status at the time of the response.
     #[serde(default)]
     pub status: HetznerActionStatus,
     /// The error, if the asynchronous Hetzner action failed.
@@ -149,7 +165,9 @@ pub struct HetznerAction {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HetznerActionStatus {
+    /// The action has succeeded.
     Success,
+    /// The action has failed, and [`HetznerAction::failure`] says why.
     Error,
     /// The asynchronous Hetzner action has not finished.
     #[default]
@@ -160,6 +178,7 @@ pub enum HetznerActionStatus {
 /// A Hetzner server type: a virtual machine size with its prices.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct HetznerServerType {
+    /// The name by which the type is ordered, such as `cx23`.
     pub name: String,
     /// Number of virtual cores of the server type.
     #[serde(default)]
@@ -183,9 +202,12 @@ pub struct HetznerServerType {
 /// The price of a Hetzner server or Storage Box type in one location.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct HetznerLocationPrice {
+    /// The data center location, such as `fsn1`.
     pub location: String,
+    /// The price of an hour, in the project's currency.
     #[serde(default, deserialize_with = "or_default")]
     pub price_hourly: PriceAmount,
+    /// The price of a full month, in the project's currency.
     #[serde(default, deserialize_with = "or_default")]
     pub price_monthly: PriceAmount,
     /// One-time fee for ordering a Storage Box.
@@ -204,8 +226,10 @@ pub struct PriceAmount {
     pub gross: String,
 }
 
+/// A location that offers a server type.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct ServerTypeAvailability {
+    /// The location's name, such as `fsn1`.
     pub name: String,
     /// Whether Hetzner reports the server type as available in the location. It is only a hint: it has been observed to
     /// be wrong in both directions.
@@ -225,6 +249,7 @@ pub struct DeprecationNotice {
 /// A Hetzner data center location.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct DatacenterLocation {
+    /// The location's name, such as `fsn1`.
     pub name: String,
     /// Hetzner network zone, which nearby locations share.
     #[serde(default, deserialize_with = "or_default")]
@@ -234,8 +259,11 @@ pub struct DatacenterLocation {
 /// A private network in the Hetzner project.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct PrivateNetwork {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
+    /// The name that the Hetzner console shows.
     pub name: String,
+    /// The subnets. A server can be attached only if its network zone has one.
     #[serde(default, deserialize_with = "or_default")]
     pub subnets: Vec<PrivateSubnet>,
 }
@@ -246,6 +274,7 @@ pub struct PrivateSubnet {
     /// `cloud`, its former name `server`, or `vswitch` for dedicated servers.
     #[serde(default, rename = "type", deserialize_with = "or_default")]
     pub kind: String,
+    /// The zone whose servers can use the subnet, such as `eu-central`.
     #[serde(default, deserialize_with = "or_default")]
     pub network_zone: String,
 }
@@ -253,6 +282,7 @@ pub struct PrivateSubnet {
 /// An OS image from which Hetzner servers are created.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct OsImage {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
     /// Name of the Hetzner OS image. Snapshots have none.
     pub name: Option<String>,
@@ -268,22 +298,28 @@ pub struct OsImage {
 /// An SSH public key in the Hetzner project.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct HetznerSshPublicKey {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
+    /// Name of the key, unique within the Hetzner project.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     /// The SSH public key in the format of a `.pub` file.
     #[serde(default, deserialize_with = "or_default")]
     pub public_key: String,
+    /// The labels, by which a listing can select the resource.
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
 }
 
+/// A firewall that Hetzner enforces outside the servers.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CloudFirewall {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
     /// Name of the firewall, unique within the Hetzner project.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
+    /// The labels, by which a listing can select the resource.
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
     /// Rules for the traffic that the firewall allows.
@@ -297,7 +333,7 @@ pub struct CloudFirewall {
 /// A firewall rule that allows traffic.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FirewallRule {
-    /// Traffic direction of a firewall rule, always `in` in the rules that morpheus creates.
+    /// Traffic direction of a firewall rule: `in` or `out`.
     pub direction: String,
     /// Protocol that a firewall rule allows, such as `tcp` or `icmp`.
     pub protocol: String,
@@ -317,12 +353,15 @@ pub struct FirewallRule {
 /// A group of servers that run on different physical hosts.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct HetznerPlacementGroup {
+    /// The ID that Hetzner has assigned.
     pub id: u64,
     /// Name of the placement group, unique within the Hetzner project.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
+    /// The labels, by which a listing can select the resource.
     #[serde(default, deserialize_with = "or_default")]
     pub labels: ResourceLabels,
+    /// IDs of the servers in the group.
     #[serde(default, deserialize_with = "or_default")]
     pub servers: Vec<u64>,
 }
@@ -330,8 +369,11 @@ pub struct HetznerPlacementGroup {
 /// Parameters for creating a Hetzner Cloud server.
 #[derive(Debug, Clone, Serialize)]
 pub struct CreateServerRequest {
+    /// The name. It must be unique within the project, so a repeated request cannot create a second server.
     pub name: String,
+    /// The name of a [`HetznerServerType`].
     pub server_type: String,
+    /// The data center location, such as `fsn1`.
     pub location: String,
     /// ID of the OS image for the new server.
     pub image: u64,
@@ -340,9 +382,11 @@ pub struct CreateServerRequest {
     /// User data for cloud-init.
     #[serde(serialize_with = "forest_basics::secret::exposed::serialize")]
     pub user_data: Secret,
+    /// The labels, by which a listing can select the resource.
     pub labels: ResourceLabels,
     /// Firewalls to apply to the server.
     pub firewalls: Vec<CloudFirewallRef>,
+    /// ID of the placement group that the new server joins.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement_group: Option<u64>,
     /// Public IP address families to enable on the new server.
@@ -357,6 +401,7 @@ pub struct CreateServerRequest {
 /// Reference to a firewall by its ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct CloudFirewallRef {
+    /// ID of a [`CloudFirewall`].
     pub firewall: u64,
 }
 

@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use forest_basics::http::{self, ProxyPolicy};
+use forest_basics::http::request_failure::RequestFailure;
+use forest_basics::http::{self, ProxyPolicy, system_roots};
 use reqwest::StatusCode;
 use reqwest::redirect::Policy;
 use url::Url;
-
-use crate::host::request_failure::RequestFailure;
-use crate::host::system_roots;
 
 /// Size limit for a download. It stops an endless response from exhausting memory.
 pub const MAX_DOWNLOAD_BYTES: usize = 512 << 20;

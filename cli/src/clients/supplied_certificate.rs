@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_basics::http;
+use forest_basics::http::{self, system_roots};
 use forest_basics::secret::Secret;
 use forest_core::ca::SuppliedCertificate;
 use forest_core::signed_document::ForestDocument;
@@ -22,7 +22,6 @@ use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
 use webpki::EndEntityCert;
 
 use crate::error::CliError;
-use crate::host::system_roots;
 
 const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";

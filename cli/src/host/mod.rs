@@ -1,6 +1,4 @@
-//! The operator's machine: its environment variables, its files and the certificate authorities that it trusts.
+//! The operator's machine: its environment variables and its files.
 
 pub mod atomic_file;
 pub mod environment;
-pub mod request_failure;
-pub mod system_roots;

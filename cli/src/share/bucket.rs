@@ -6,13 +6,13 @@
 
 use std::sync::Arc;
 
+use forest_basics::http::system_roots;
 use forest_basics::id::ForestId;
 use forest_basics::secret::Secret;
 use forest_core::backup::{BucketAccess, BucketCredentials, BucketUrl, S3Storage, WritableRepository};
 
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
-use crate::host::system_roots;
 
 /// Returns the repository of `forest` in `bucket`. It sends no request.
 pub(crate) fn open(bucket: &BucketAccess, forest: &ForestId) -> Result<WritableRepository, CliError> {

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_basics::error::root_cause_message;
+use forest_basics::http::request_failure::{CertificateRejection, RequestFailure, RequestFailureKind};
 use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::Secret;
@@ -42,7 +43,6 @@ use serde_json::Value;
 
 use self::trust::{ForestTrust, ForestTrustCache};
 use crate::error::CliError;
-use crate::host::request_failure::{CertificateRejection, RequestFailure, RequestFailureKind};
 use crate::share::registry_client::RegistryClient;
 
 pub(crate) use route::NodePortForwarder;

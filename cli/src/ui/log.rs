@@ -6,10 +6,14 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// Starts logging to stderr. Only this crate's events are enabled, because libraries may log the data that they send.
+/// The modules whose events are shown. Other libraries may log the data that they send.
+const LOGGED_MODULES: &[&str] = &[env!("CARGO_CRATE_NAME"), "forest_basics::http"];
+
+/// Starts logging to stderr.
 pub(super) fn init() {
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr).with_ansi(false).with_target(false);
-    let filter = Targets::new().with_target(env!("CARGO_CRATE_NAME"), LevelFilter::DEBUG);
+    let filter =
+        Targets::new().with_targets(LOGGED_MODULES.iter().map(|module| (*module, LevelFilter::DEBUG)));
     // An error only means that logging is already initialized.
     let _ = tracing_subscriber::registry().with(filter).with(layer).try_init();
 }

@@ -5,7 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_basics::http::{self, BodyReadError, ProxyPolicy};
+use forest_basics::http::request_failure::{RequestFailure, RequestFailureKind};
+use forest_basics::http::{self, BodyReadError, ProxyPolicy, system_roots};
 use forest_basics::secret::Secret;
 use forest_basics::storage_box;
 use forest_shared_file::{MAX_SHARED_FILE_BYTES, RegistryBackendErrorKind};
@@ -16,8 +17,6 @@ use url::Url;
 
 use super::blocking::AsyncRuntimeThread;
 use super::location::WebDavRegistryUrl;
-use crate::host::request_failure::{RequestFailure, RequestFailureKind};
-use crate::host::system_roots;
 
 /// Timeout for a whole WebDAV request. It is much shorter than the age at which the registry lease is considered
 /// abandoned.

@@ -3,6 +3,9 @@
 //! Proxies, trust roots and redirects decide who can see or answer a request. A caller must therefore choose the first
 //! two, and a client follows no redirect unless its caller sets a policy. Clippy rejects other ways to create a client.
 
+pub mod request_failure;
+pub mod system_roots;
+
 use std::sync::Arc;
 use std::time::Duration;
 

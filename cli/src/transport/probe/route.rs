@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use forest_basics::error::root_cause_message;
 use forest_basics::http::TrustRoots;
+use forest_basics::http::request_failure::RequestFailure;
 use forest_basics::id::NodeId;
 use forest_core::output::AgentIdentity;
 use futures::future::BoxFuture;
@@ -23,7 +24,6 @@ use super::{
     explain_tls_failure,
 };
 use crate::error::CliError;
-use crate::host::request_failure::RequestFailure;
 
 /// Time for which a route is used after the agent has responded on it.
 const WORKING_ROUTE_TTL: Duration = Duration::from_secs(60);

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
+use forest_basics::http::request_failure::RequestFailure;
 use forest_basics::reason::Reason;
 use forest_basics::sanitize;
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::host::request_failure::RequestFailure;
 
 /// Message of the 422 `invalid_input` with which the API also refuses a server type that is sold out. No code
 /// distinguishes it from other invalid input.

@@ -4,7 +4,8 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use backon::Retryable as _;
-use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
+use forest_basics::http::request_failure::RequestFailure;
+use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots, system_roots};
 use reqwest::{Client, Method};
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -14,8 +15,6 @@ use super::credentials::HetznerApiCredentials;
 use super::error::{HetznerApiError, HetznerErrorCode};
 use super::rate_limit::HetznerRateLimiter;
 use super::timing::HetznerApiTiming;
-use crate::host::request_failure::RequestFailure;
-use crate::host::system_roots;
 
 /// Maximum size of a Hetzner API response body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 20;

@@ -6,10 +6,11 @@
 
 use std::sync::LazyLock;
 
-use forest_basics::http::TrustRoots;
 use reqwest::Certificate;
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
+
+use crate::http::TrustRoots;
 
 /// The roots are read once, because a command creates several clients.
 static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
@@ -23,11 +24,11 @@ static SYSTEM_ROOTS: LazyLock<Vec<CertificateDer<'static>>> = LazyLock::new(|| {
 
 /// Returns the roots in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set, or else those of the Linux distribution,
 /// the macOS keychain or Termux.
-pub(crate) fn load() -> TrustRoots {
+pub fn load() -> TrustRoots {
     TrustRoots::Only(SYSTEM_ROOTS.iter().filter_map(|root| Certificate::from_der(root).ok()).collect())
 }
 
 /// Returns the same roots as [`load`], for connections other than HTTP.
-pub(crate) fn certificates() -> &'static [CertificateDer<'static>] {
+pub fn certificates() -> &'static [CertificateDer<'static>] {
     &SYSTEM_ROOTS
 }

@@ -3,12 +3,12 @@
 use std::error::Error;
 use std::io;
 
-use forest_basics::error::root_cause_message;
-use forest_basics::time::rfc3339;
 use jiff::Timestamp;
 use rustls::CertificateError;
 
 use super::system_roots;
+use crate::error::root_cause_message;
+use crate::time::rfc3339;
 
 /// Why a request has got no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub struct RequestFailure {
 
 impl RequestFailure {
     /// Classifies an `error` of the HTTP client.
-    pub(crate) fn new(error: &(dyn Error + 'static)) -> Self {
+    pub fn new(error: &(dyn Error + 'static)) -> Self {
         let kind = classify(error);
         let cause = root_cause_message(error);
 
@@ -65,12 +65,12 @@ impl RequestFailure {
     }
 
     /// Creates a failure of no particular kind.
-    pub(crate) fn other(message: impl Into<String>) -> Self {
+    pub fn other(message: impl Into<String>) -> Self {
         Self { kind: RequestFailureKind::Other, message: message.into() }
     }
 
     /// Returns the next step if the cause probably lies with this machine.
-    pub(crate) fn next_step(&self) -> Option<&'static str> {
+    pub fn next_step(&self) -> Option<&'static str> {
         match self.kind {
             RequestFailureKind::Certificate(CertificateRejection::ValidityPeriod) => {
                 Some("if this machine's clock is wrong, run `sudo timedatectl set-ntp true`")
@@ -121,9 +121,8 @@ fn classify_rejection(error: &CertificateError) -> CertificateRejection {
 
 #[cfg(test)]
 mod tests {
-    use forest_basics::http::{ProxyPolicy, TrustRoots, client_builder};
-
     use super::*;
+    use crate::http::{ProxyPolicy, TrustRoots, client_builder};
 
     /// Wraps `error` as tokio-rustls and hyper-rustls do.
     fn rejection(error: CertificateError) -> RequestFailure {

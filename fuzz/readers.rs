@@ -9,7 +9,7 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_core::cluster_record::ClusterRecordDocument;
 use forest_core::registry::Registry;
 use forest_shared_file::{RegistryLeaseHolder, SharedFile};
-use morpheus::testing::webdav::propfind;
+use forest_webdav::propfind;
 use morpheus::testing::{CliConfig, EnvironmentVariables};
 use url::Url;
 

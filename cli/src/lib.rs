@@ -31,7 +31,6 @@ mod share;
 pub mod testing;
 mod transport;
 mod ui;
-mod webdav;
 
 use std::ffi::OsString;
 use std::process::ExitCode;

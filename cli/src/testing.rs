@@ -15,13 +15,6 @@ pub use crate::share::registry_client::RegistryClient;
 pub use crate::ui::progress::ProgressReporter;
 
 pub mod hetzner {
-    pub use crate::machines::hetzner::api::types::{
-        CloudFirewallRef, CloudServerStatus, CreateServerRequest, FirewallRule, HetznerAction,
-        NewServerIpFamilies, ResourceLabels,
-    };
-    pub use crate::machines::hetzner::api::{
-        HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient, HetznerErrorCode,
-    };
     pub use crate::machines::hetzner::create::plan::{DesiredCloudResources, SshPublicKey};
     pub use crate::machines::hetzner::create::{
         CloudInitUserDataGenerator, CloudServerCreation, NodeUserData,
@@ -33,14 +26,4 @@ pub mod hetzner {
         HetznerServerCatalogue, HetznerServerOffer, OfferRequest, rank_offers,
     };
     pub use crate::machines::hetzner::record::NewNodesConcurrentRemovalStatus;
-}
-
-pub mod webdav {
-    pub use crate::webdav::{
-        HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavBackend, WebDavClient,
-        WebDavCredentials, WebDavRegistryUrl, dirs,
-    };
-    pub mod propfind {
-        pub use crate::webdav::propfind::{parse_modified, parse_names};
-    }
 }

@@ -12,9 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use morpheus::testing::webdav::{
-    HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl,
-};
+use forest_webdav::{HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use forest_basics::secret::Secret;
 use forest_basics::yaml::{ConfigError, ConfigField, ConfigProblem};
+use forest_webdav::{WebDavCredentials, WebDavRegistryUrl};
 
 use super::keys::RegistryStorageKind;
 use super::{expand, load_with, with_root};
 use crate::host::environment::EnvironmentVariables;
-use crate::webdav::{WebDavCredentials, WebDavRegistryUrl};
 
 /// Location of the registry.
 #[derive(Debug)]

@@ -27,6 +27,7 @@ use forest_shared_file::{
     ProcessIdentity, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryTimeouts,
     RegistryUpdateQueue, SharedFile, SharedFilePaths, SystemClock, read, repair_from_last_good, update,
 };
+use forest_webdav::{WebDavBackend, WebDavClient, WebDavSetupError, dirs};
 use serde_json::{Map, Value};
 
 use self::signed::OperatorProfile;
@@ -35,7 +36,6 @@ use crate::config::RegistryConfig;
 use crate::error::{CliError, format_error_chain};
 use crate::host::atomic_file;
 use crate::ui::interrupt;
-use crate::webdav::{WebDavBackend, WebDavClient, WebDavSetupError, dirs};
 
 pub(crate) use self::cache::{UnavailableShare, is_built_in_outage};
 pub(crate) use self::signed::takeover;
@@ -369,7 +369,7 @@ impl From<RegistryBackendError> for CliError {
 /// Returns an error with the next step that the share's backend gives for `cause`, if any.
 fn share_error(reason: Reason, message: String, cause: &(dyn std::error::Error + 'static)) -> CliError {
     let error = CliError::new(reason, message);
-    match crate::webdav::next_step(cause) {
+    match forest_webdav::next_step(cause) {
         Some(step) => error.with_next(step),
         None => error,
     }

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use backon::{BlockingRetryable as _, ExponentialBuilder};
 use forest_core::backup::{BackupStorage, RangeReader};
 use forest_shared_file::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
-
-use crate::webdav::WebDavBackend;
+use forest_webdav::WebDavBackend;
 
 /// Number of bytes per request.
 const RANGE_BYTES: u64 = 1 << 20;

@@ -7,7 +7,8 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// The modules whose events are shown. Other libraries may log the data that they send.
-const LOGGED_MODULES: &[&str] = &[env!("CARGO_CRATE_NAME"), "forest_basics::http"];
+const LOGGED_MODULES: &[&str] =
+    &[env!("CARGO_CRATE_NAME"), "forest_basics::http", "forest_hetzner", "forest_webdav"];
 
 /// Starts logging to stderr.
 pub(super) fn init() {

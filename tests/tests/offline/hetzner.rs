@@ -4,13 +4,15 @@ use std::time::{Duration, Instant};
 
 use forest_basics::reason::Reason;
 use forest_core::testing::ssh_key_of;
-use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
-use morpheus::testing::CliError;
-use morpheus::testing::hetzner::{
+use forest_hetzner::types::{
     CloudFirewallRef, CloudServerStatus, CreateServerRequest, FirewallRule, HetznerAction,
-    HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient, HetznerErrorCode,
     NewServerIpFamilies, ResourceLabels,
 };
+use forest_hetzner::{
+    HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient, HetznerErrorCode,
+};
+use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
+use morpheus::testing::CliError;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

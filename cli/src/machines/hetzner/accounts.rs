@@ -15,16 +15,16 @@ use std::time::Duration;
 use forest_basics::id::NodeId;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
+use forest_hetzner::storage::{StorageBox, StorageBoxAccessSettings, StorageBoxClient};
+use forest_hetzner::subaccounts::StorageBoxSubaccount;
+use forest_hetzner::types::{CloudServer, ResourceLabels};
+use forest_hetzner::{HetznerApiError, endpoints};
+use forest_webdav::WebDavRegistryUrl;
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 
-use super::api::storage::{StorageBox, StorageBoxAccessSettings, StorageBoxClient};
-use super::api::subaccounts::StorageBoxSubaccount;
-use super::api::types::{CloudServer, ResourceLabels};
-use super::api::{HetznerApiError, endpoints};
 use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL, node_label, to_labels};
 use crate::config::registry::{SmbShare, smb_source};
-use crate::webdav::WebDavRegistryUrl;
 
 /// Hetzner server label that holds the ID of the node's Storage Box subaccount.
 pub const ACCOUNT_LABEL: &str = "account";

@@ -6,8 +6,8 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::storage_box::login_retry_delay;
 use forest_basics::wait::Poller;
+use forest_hetzner::HetznerApiTiming;
 
-use super::api::HetznerApiTiming;
 use super::api_clients;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;

@@ -8,10 +8,10 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::sanitize;
 use forest_basics::secret::Secret;
+use forest_hetzner::credentials::{CLOUD_API_ENDPOINT, InvalidCredentialsError, STORAGE_API_ENDPOINT};
+use forest_hetzner::storage::StorageBoxClient;
+use forest_hetzner::{HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient};
 
-use super::api::credentials::{CLOUD_API_ENDPOINT, InvalidCredentialsError, STORAGE_API_ENDPOINT};
-use super::api::storage::StorageBoxClient;
-use super::api::{HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 
@@ -116,7 +116,8 @@ impl From<HetznerApiError> for CliError {
 
 #[cfg(test)]
 mod tests {
-    use super::super::api::HetznerErrorCode;
+    use forest_hetzner::HetznerErrorCode;
+
     use super::*;
 
     #[test]

@@ -8,6 +8,8 @@ use forest_basics::size;
 use forest_core::registry::Registry;
 use forest_core::signed_document::RECORD_DIR;
 use forest_shared_file::RegistryBackendErrorKind;
+use forest_webdav::WebDavArtifactStore;
+use forest_webdav::upload::PARTIAL_UPLOAD_PREFIX;
 use jiff::{SignedDuration, Timestamp};
 
 use super::context::HetznerProvider;
@@ -15,8 +17,6 @@ use crate::error::CliError;
 use crate::record::artifacts::{self, ShareArtifactRef};
 use crate::transport::StagingArea;
 use crate::ui::progress::ProgressReporter;
-use crate::webdav::WebDavArtifactStore;
-use crate::webdav::upload::PARTIAL_UPLOAD_PREFIX;
 
 /// Mount point of the share on nodes.
 const MOUNTPOINT: &str = "/mnt/forest";

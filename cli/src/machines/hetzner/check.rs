@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use forest_basics::reason::Reason;
 use forest_core::spec::HetznerSpec;
+use forest_hetzner::HetznerClient;
+use forest_hetzner::endpoints::label_selector;
 
-use super::api::HetznerClient;
-use super::api::endpoints::label_selector;
-use super::api_clients;
 use super::context::{self, HetznerProvider};
 use super::labels::MANAGED_BY_LABEL;
 use super::offers::{HetznerServerCatalogue, OfferRequest, rank_offers};
 use super::storage_box::{check_access_settings, require_access};
-use super::{ssh, ssh_key};
+use super::{api_clients, ssh, ssh_key};
 use crate::config::{
     CliConfig, CloudMachineConfig, load_api_token, load_machine_config, locate_config, registry,
 };

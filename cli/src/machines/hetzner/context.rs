@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 
 use forest_basics::reason::Reason;
+use forest_hetzner::storage::StorageBoxClient;
+use forest_hetzner::types::CloudServer;
+use forest_hetzner::{HetznerClient, HetznerErrorCode};
+use forest_webdav::{WebDavArtifactStore, WebDavRegistryUrl};
 
 use super::accounts::StorageBoxSubaccountManager;
-use super::api::storage::StorageBoxClient;
-use super::api::types::CloudServer;
-use super::api::{HetznerClient, HetznerErrorCode};
 use super::api_clients;
 use crate::config::registry::{SmbShare, StorageBoxConfig, load_storage_box};
 use crate::config::{
@@ -20,7 +21,6 @@ use crate::host::environment::EnvironmentVariables;
 use crate::machines::MachineDrift;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeHttpClient;
-use crate::webdav::{WebDavArtifactStore, WebDavRegistryUrl};
 
 /// Number of concurrent connections that a Storage Box is known to accept.
 pub const MAX_SHARE_CONNECTIONS: usize = 10;

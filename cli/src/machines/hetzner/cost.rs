@@ -1,10 +1,10 @@
 //! Computes the monthly cost of the resources that morpheus manages in a project, from the API's current prices.
 
+use forest_hetzner::endpoints::label_selector;
+use forest_hetzner::storage::{StorageBox, StorageBoxType};
+use forest_hetzner::types::{CloudServer, HetznerLocationPrice, HetznerServerType};
 use futures::try_join;
 
-use super::api::endpoints::label_selector;
-use super::api::storage::{StorageBox, StorageBoxType};
-use super::api::types::{CloudServer, HetznerLocationPrice, HetznerServerType};
 use super::context::HetznerProvider;
 use super::labels::{MANAGED_BY_LABEL, is_managed};
 use crate::error::CliError;

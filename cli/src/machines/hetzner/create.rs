@@ -10,15 +10,15 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
+use forest_hetzner::types::{
+    CloudFirewallRef, CloudServer, CreateServerRequest, FirewallRule, HetznerAction, NewServerIpFamilies,
+    ResourceLabels,
+};
+use forest_hetzner::{HetznerApiError, HetznerClient};
 use futures::future::{LocalBoxFuture, join_all};
 use tokio::time::Instant;
 
 use self::plan::{DesiredCloudResources, ServerCreationStep, SoldOutOffersAndTakenNames};
-use super::api::types::{
-    CloudFirewallRef, CloudServer, CreateServerRequest, FirewallRule, HetznerAction, NewServerIpFamilies,
-    ResourceLabels,
-};
-use super::api::{HetznerApiError, HetznerClient};
 use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources, timeout_error};
 use super::inventory::CloudInventory;
 use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL, to_labels};

@@ -8,11 +8,11 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::registry::Registry;
+use forest_hetzner::types::HetznerAction;
+use forest_hetzner::{HetznerApiError, HetznerClient, HetznerErrorCode, endpoints};
 use futures::future::join_all;
 
 use self::plan::CloudTeardownStep;
-use super::api::types::HetznerAction;
-use super::api::{HetznerApiError, HetznerClient, HetznerErrorCode, endpoints};
 use super::inventory::CloudInventory;
 use super::labels::{ForestCloudLabels, MANAGED_BY_LABEL};
 use crate::error::CliError;

@@ -8,9 +8,9 @@ use std::time::Duration;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::MemberState;
+use forest_hetzner::dns::{DnsChange, DnsRecord, DnsRecordSet, DnsZone};
+use forest_hetzner::{HetznerApiError, HetznerClient};
 
-use super::api::dns::{DnsChange, DnsRecord, DnsRecordSet, DnsZone};
-use super::api::{HetznerApiError, HetznerClient};
 use super::context::HetznerProvider;
 use crate::error::CliError;
 use crate::machines::ManagedHostnames;

@@ -14,9 +14,9 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, ClientProtocol, PortSpec};
+use forest_hetzner::types::{CloudServer, FirewallRule};
 use ipnet::IpNet;
 
-use super::api::types::{CloudServer, FirewallRule};
 use super::context::HetznerProvider;
 use super::inventory::CloudInventory;
 use crate::error::CliError;

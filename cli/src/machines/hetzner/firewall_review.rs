@@ -8,9 +8,9 @@ use forest_basics::binary::EngineKind;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::EPHEMERAL_PORTS;
+use forest_hetzner::types::FirewallRule;
 use ipnet::IpNet;
 
-use super::api::types::FirewallRule;
 use super::context::HetznerProvider;
 use super::firewall::{CloudFirewallPolicy, is_managed, server_networks};
 use crate::error::CliError;

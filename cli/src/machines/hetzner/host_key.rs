@@ -8,9 +8,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
+use forest_hetzner::types::ResourceLabels;
 use nkeys::KeyPair;
 
-use super::api::types::ResourceLabels;
 use crate::error::CliError;
 
 /// The start of a label's name, which the public key follows. A server has several such labels while it is rebuilt.

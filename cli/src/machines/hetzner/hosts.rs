@@ -1,6 +1,7 @@
 //! Maps nodes to the server addresses that the API reports.
 
-use super::api::types::{CloudServer, CloudServerStatus};
+use forest_hetzner::types::{CloudServer, CloudServerStatus};
+
 use super::labels::ForestCloudLabels;
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::transport::probe::{NodeProbeAddress, has_ipv6};

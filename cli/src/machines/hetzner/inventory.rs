@@ -1,11 +1,11 @@
 //! Inventory of a forest's cloud resources, as listed by the API.
 
-use futures::try_join;
-
-use super::api::types::{
+use forest_hetzner::types::{
     CloudFirewall, CloudServer, HetznerPlacementGroup, HetznerSshPublicKey, ResourceLabels,
 };
-use super::api::{HetznerApiError, HetznerClient};
+use forest_hetzner::{HetznerApiError, HetznerClient};
+use futures::try_join;
+
 use super::labels::ForestCloudLabels;
 
 /// All Hetzner resources with the forest's label, and all SSH keys of the project.

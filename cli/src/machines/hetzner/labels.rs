@@ -3,9 +3,8 @@
 
 use forest_basics::binary::Sha256;
 use forest_basics::id::{ForestId, NodeId};
-
-use super::api::types::ResourceLabels;
-use crate::machines::hetzner::api::endpoints::label_selector;
+use forest_hetzner::endpoints::label_selector;
+use forest_hetzner::types::ResourceLabels;
 
 /// Label on every Hetzner resource that morpheus manages.
 pub const MANAGED_BY_LABEL: (&str, &str) = ("managed-by", "morpheus");

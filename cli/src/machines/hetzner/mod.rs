@@ -15,7 +15,6 @@
 
 pub mod accounts;
 pub(super) mod activation;
-pub mod api;
 pub(super) mod api_clients;
 pub mod artifacts;
 pub(super) mod check;

@@ -8,13 +8,13 @@ use forest_basics::reason::Reason;
 use forest_core::node_key::NodeKey;
 use forest_core::output::RemountOutput;
 use forest_core::rpc::{CheckState, Remount};
+use forest_hetzner::subaccounts::StorageBoxSubaccount;
+use forest_hetzner::types::CloudServer;
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 
 use super::accounts::{ACCOUNT_LABEL, ShareAccount, StorageBoxSubaccountManager, is_past_assignment_window};
 use super::activation::retry_until_active;
-use super::api::subaccounts::StorageBoxSubaccount;
-use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::create::{CloudInitUserDataGenerator, NodeUserData};
 use super::host_key::GeneratedSshHostKey;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use forest_basics::id::NodeId;
 use forest_core::node_key::{NodeKey, NodePublicKey};
 use forest_core::signed_document::ForestDocument;
+use forest_hetzner::types::CloudServer;
 
-use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::hosts::probe_target;
 use crate::error::CliError;

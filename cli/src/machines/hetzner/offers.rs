@@ -8,13 +8,13 @@
 use forest_basics::reason::Reason;
 use forest_basics::suggest::closest_match;
 use forest_core::spec::HetznerSpec;
+use forest_hetzner::types::{
+    CloudServer, DatacenterLocation, DeprecationNotice, HetznerServerType, OsImage, PriceAmount,
+};
+use forest_hetzner::{HetznerApiError, HetznerClient};
 use futures::try_join;
 use jiff::Timestamp;
 
-use super::api::types::{
-    CloudServer, DatacenterLocation, DeprecationNotice, HetznerServerType, OsImage, PriceAmount,
-};
-use super::api::{HetznerApiError, HetznerClient};
 use crate::binaries::elf::CpuArchitecture;
 use crate::config::{DEFAULT_IMAGE, DEFAULT_LOCATION};
 use crate::error::CliError;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
+use forest_hetzner::types::CloudServer;
 
 use super::accounts::StorageBoxSubaccountManager;
-use super::api::types::CloudServer;
 use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::labels::ForestCloudLabels;
 use super::offers::HetznerServerOffer;

@@ -1,8 +1,8 @@
 //! Renders the dry run of new cloud servers: server types, locations, prices and user data.
 
 use forest_basics::id::NodeId;
+use forest_hetzner::types::PriceAmount;
 
-use super::api::types::PriceAmount;
 use super::artifacts::SHARE_BIN_DIR;
 use super::context::HetznerProvider;
 use super::offers::HetznerServerOffer;

@@ -9,9 +9,9 @@ use forest_core::registry::Registry;
 use forest_core::rpc::AnyAgentRequest;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{HetznerSpec, MachineProviderKind};
+use forest_hetzner::types::{CloudServer, CloudServerStatus};
 use tokio::process::Command;
 
-use super::api::types::{CloudServer, CloudServerStatus};
 use super::context::HetznerProvider;
 use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers, destroy_forest};
 use super::hosts::node_hosts;

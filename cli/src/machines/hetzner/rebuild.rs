@@ -10,8 +10,8 @@ use std::time::Duration;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
+use forest_hetzner::types::{CloudServer, CloudServerStatus};
 
-use super::api::types::{CloudServer, CloudServerStatus};
 use super::context::HetznerProvider;
 use super::create::CloudInitUserDataGenerator;
 use super::create::plan::{SSH_KEYS_LABEL, SshPublicKey, digest_of_keys};

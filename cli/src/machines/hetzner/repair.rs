@@ -2,9 +2,9 @@
 //! diverge after an interrupted command or a manual change in the Hetzner console.
 
 use forest_basics::id::NodeId;
+use forest_hetzner::types::CloudServer;
 use futures::future::join_all;
 
-use super::api::types::CloudServer;
 use super::context::HetznerProvider;
 use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers};
 use super::hosts::probe_target;

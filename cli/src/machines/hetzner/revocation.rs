@@ -4,9 +4,9 @@
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 use forest_core::spec::MachineProviderKind;
+use forest_hetzner::types::CloudServerStatus;
 
 use super::accounts::ACCOUNT_LABEL;
-use super::api::types::CloudServerStatus;
 use super::context::HetznerProvider;
 use super::destroy::SERVER_DELETE_TIMEOUT;
 use super::instance::select_instance;

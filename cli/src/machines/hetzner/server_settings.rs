@@ -8,9 +8,9 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::spec::HetznerSpec;
+use forest_hetzner::types::PrivateNetwork;
 use jiff::Timestamp;
 
-use super::api::types::PrivateNetwork;
 use super::context::HetznerProvider;
 use super::offers::{HetznerServerCatalogue, HetznerServerOffer, OfferRequest, rank_offers};
 use crate::config::DEFAULT_IMAGE;

@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use forest_basics::reason::Reason;
+use forest_hetzner::types::CloudServer;
 use tokio::process::Command;
 
-use super::api::types::CloudServer;
 use super::host_key::published_host_keys;
 use super::hosts::server_host;
 use super::labels::ForestCloudLabels;

@@ -5,8 +5,8 @@ use async_trait::async_trait;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::spec::AuthorizedKey;
+use forest_hetzner::endpoints::label_selector;
 
-use super::api::endpoints::label_selector;
 use super::context::HetznerProvider;
 use super::create::plan::SshPublicKey;
 use super::labels::{MANAGED_BY_LABEL, is_managed, to_labels};

@@ -6,11 +6,11 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
+use forest_hetzner::storage::{StorageBox, StorageBoxClient, StorageBoxType};
+use forest_hetzner::types::HetznerAction;
 use jiff::Timestamp;
 
 use super::accounts::main_account_name;
-use super::api::storage::{StorageBox, StorageBoxClient, StorageBoxType};
-use super::api::types::HetznerAction;
 use super::labels::{MANAGED_BY_LABEL, is_managed, to_labels};
 use super::offers::is_retired;
 use crate::error::CliError;

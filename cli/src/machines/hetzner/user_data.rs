@@ -8,13 +8,13 @@ use forest_cloud_init::{
     AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
 };
 use forest_core::agent_yaml::OperatorSection;
+use forest_webdav::WebDavRegistryUrl;
 
 use super::artifacts::{SHARE_BIN_DIR, mounted_bin_dir};
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::launch_options::StoredEngineLaunchOptions;
-use crate::webdav::WebDavRegistryUrl;
 
 /// Placeholder displayed instead of a secret.
 pub const MASK: &str = "********";

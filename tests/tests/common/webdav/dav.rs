@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use forest_shared_file::{FsRegistryBackend, RegistryBackend, RegistryBackendOp};
 use forest_tests::apache::ApacheServer;
-use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
+use forest_webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
 use tempfile::TempDir;
 
 use crate::faulty::{FaultInjector, FaultyBackend, TestInjectedFault};

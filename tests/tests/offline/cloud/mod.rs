@@ -13,13 +13,14 @@ use forest_basics::secret::Secret;
 use forest_basics::testing::sampling;
 use forest_basics::wait::Poller;
 use forest_core::testing::ssh_key_of;
+use forest_hetzner::types::ResourceLabels;
+use forest_hetzner::{HetznerApiCredentials, HetznerApiTiming, HetznerClient};
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, FakeHetzner, InjectedApiFault, TOKEN};
 use futures::future::LocalBoxFuture;
 use morpheus::testing::hetzner::{
     CloudFirewallPolicy, CloudInitUserDataGenerator, CloudServerCreation, DesiredCloudResources,
-    ForestCloudLabels, HetznerApiCredentials, HetznerApiTiming, HetznerClient, HetznerServerCatalogue,
-    HetznerServerOffer, NewNodesConcurrentRemovalStatus, NodeUserData, OfferRequest, ResourceLabels,
-    SshPublicKey, delete_unused_ssh_keys, destroy_resources, rank_offers,
+    ForestCloudLabels, HetznerServerCatalogue, HetznerServerOffer, NewNodesConcurrentRemovalStatus,
+    NodeUserData, OfferRequest, SshPublicKey, delete_unused_ssh_keys, destroy_resources, rank_offers,
 };
 use morpheus::testing::{CliError, CloudMachineConfig, ProgressReporter};
 

@@ -17,7 +17,7 @@ use forest_shared_file::{
 };
 use forest_tests::apache::PASSWORD;
 use forest_tests::dav_servers::{WebDavImplementation, WebDavServer};
-use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
+use forest_webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
 
 use crate::fixture::{has_marker, write_marker};
 use crate::webdav_common::cli::WebDavCliFixture;

@@ -8,8 +8,8 @@ use forest_basics::reason::Reason;
 use forest_shared_file::testing::VirtualClock;
 use forest_shared_file::{Clock as _, RegistryBackendErrorKind, RegistryTimeouts};
 use forest_tests::apache::{ApacheOptions, ApacheServer};
+use forest_webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
 use jiff::Timestamp;
-use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
 
 use crate::fixture::{RegistryFixture, has_marker, remote_owner, write_marker};
 use crate::webdav_common::dav::WebDavFixture;

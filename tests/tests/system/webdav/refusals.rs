@@ -16,9 +16,9 @@ use forest_shared_file::{
 };
 use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use forest_tests::wait::wait_until;
+use forest_webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl, dirs};
 use jiff::Timestamp;
 use morpheus::testing::CliError;
-use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl, dirs};
 
 /// Number of threads that concurrently create one WebDAV directory.
 const THREAD_COUNT: usize = 8;

@@ -12,7 +12,7 @@ use forest_shared_file::{ProcessIdentity, RegistryTimeouts, SystemClock};
 use forest_tests::apache::{ApacheOptions, ApacheServer};
 use forest_tests::process::signal;
 use forest_tests::wait::sleep_random;
-use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
+use forest_webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
 use rustix::process::Signal;
 
 use crate::fixture::{RegistryFixture, has_marker, write_marker};

@@ -21,7 +21,7 @@ use forest_shared_file::{
 use forest_tests::concurrent_register::{CONCURRENT_FOREST_ID, UPDATES_FOREST_ID};
 use forest_tests::readers::{RegistryReadStats, read_once};
 use forest_tests::wait::sleep_before_fault;
-use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
+use forest_webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavRegistryUrl};
 use serde_json::Value;
 
 use crate::fixture::{FOREST, VmNetworkAndBinariesFixture, print_observation};

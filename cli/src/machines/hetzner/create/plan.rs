@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use forest_basics::binary::Sha256;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
+use forest_hetzner::types::{CloudServer, CloudServerStatus, HetznerSshPublicKey};
+use forest_hetzner::{HetznerApiError, HetznerErrorCode};
 
 use crate::error::CliError;
-use crate::machines::hetzner::api::types::{CloudServer, CloudServerStatus, HetznerSshPublicKey};
-use crate::machines::hetzner::api::{HetznerApiError, HetznerErrorCode};
 use crate::machines::hetzner::firewall::{CloudFirewallPolicy, are_rules_equivalent};
 use crate::machines::hetzner::inventory::CloudInventory;
 use crate::machines::hetzner::labels::ForestCloudLabels;

@@ -1,7 +1,8 @@
 //! Plans the deletion of a forest's cloud resources. The module is pure, like
 //! [`crate::machines::hetzner::create::plan`]. An empty plan means that everything is gone.
 
-use crate::machines::hetzner::api::types::{CloudServerStatus, HetznerSshPublicKey};
+use forest_hetzner::types::{CloudServerStatus, HetznerSshPublicKey};
+
 use crate::machines::hetzner::inventory::CloudInventory;
 use crate::machines::hetzner::labels::{ForestCloudLabels, is_managed};
 

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use proptest::prelude::*;
-
-use super::*;
-use crate::machines::hetzner::api::types::{
+use forest_hetzner::types::{
     CloudFirewall, HetznerPlacementGroup, HetznerServerType, NamedHetznerResource, ResourceLabels,
     ResourceProtection, ServerPublicAddresses,
 };
+use proptest::prelude::*;
+
+use super::*;
 use crate::machines::hetzner::destroy::plan::{self, CloudTeardownStep};
 
 fn labels_for(instance_id: &str) -> ForestCloudLabels {

@@ -8,7 +8,7 @@ use quick_xml::events::Event;
 use quick_xml::name::{QName, ResolveResult};
 use url::Url;
 
-use super::location::decoded_segments;
+use crate::location::decoded_segments;
 
 /// PROPFIND body that requests the resource type and the modification time.
 pub const PROPFIND_BODY: &str = "<?xml version=\"1.0\" encoding=\"utf-8\"?><propfind xmlns=\"DAV:\"><prop>\

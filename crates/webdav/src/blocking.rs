@@ -12,13 +12,13 @@ use tokio::sync::oneshot;
 /// Handle to the thread that runs async WebDAV requests for blocking callers. The thread exits when the handle is
 /// dropped.
 #[derive(Debug)]
-pub(super) struct AsyncRuntimeThread {
+pub(crate) struct AsyncRuntimeThread {
     handle: Handle,
     _shutdown: oneshot::Sender<()>,
 }
 
 impl AsyncRuntimeThread {
-    pub(super) fn start() -> io::Result<Self> {
+    pub(crate) fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
         let (shutdown_tx, shutdown_rx) = oneshot::channel::<()>();
@@ -31,7 +31,7 @@ impl AsyncRuntimeThread {
 
     /// Runs `future` to completion on the WebDAV client's runtime thread. Returns `None` if it panicked or the thread
     /// has exited.
-    pub(super) fn block_on<T: Send + 'static>(
+    pub(crate) fn block_on<T: Send + 'static>(
         &self,
         future: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {

@@ -11,44 +11,44 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use url::Url;
 
-use super::credentials::HetznerApiCredentials;
-use super::error::{HetznerApiError, HetznerErrorCode};
-use super::rate_limit::HetznerRateLimiter;
-use super::timing::HetznerApiTiming;
+use crate::credentials::HetznerApiCredentials;
+use crate::error::{HetznerApiError, HetznerErrorCode};
+use crate::rate_limit::HetznerRateLimiter;
+use crate::timing::HetznerApiTiming;
 
 /// Maximum size of a Hetzner API response body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// Maximum number of concurrent requests. Hetzner may suspend an account whose traffic looks like an attack.
 const MAX_CONCURRENT_REQUESTS: usize = 6;
 
-pub(super) struct HetznerApiRequest {
-    pub(super) method: Method,
+pub(crate) struct HetznerApiRequest {
+    pub(crate) method: Method,
     /// URL path of the API request, with a leading slash.
-    pub(super) path: String,
-    pub(super) query: Vec<(&'static str, String)>,
-    pub(super) body: Option<Value>,
+    pub(crate) path: String,
+    pub(crate) query: Vec<(&'static str, String)>,
+    pub(crate) body: Option<Value>,
     /// Decides whether the request is sent again after an error.
-    pub(super) is_retryable: fn(&HetznerApiError) -> bool,
+    pub(crate) is_retryable: fn(&HetznerApiError) -> bool,
 }
 
 impl HetznerApiRequest {
-    pub(super) fn new(method: Method, path: impl Into<String>) -> Self {
+    pub(crate) fn new(method: Method, path: impl Into<String>) -> Self {
         let is_retryable = HetznerApiError::is_transient;
         Self { method, path: path.into(), query: Vec::new(), body: None, is_retryable }
     }
 }
 
 /// The HTTP client for the Hetzner API, with its rate and concurrency limits.
-pub(super) struct HetznerHttpTransport {
+pub(crate) struct HetznerHttpTransport {
     client: Client,
     credentials: HetznerApiCredentials,
-    pub(super) timing: HetznerApiTiming,
+    pub(crate) timing: HetznerApiTiming,
     concurrency_limit: Semaphore,
     rate_limiter: Mutex<HetznerRateLimiter>,
 }
 
 impl HetznerHttpTransport {
-    pub(super) fn new(
+    pub(crate) fn new(
         credentials: HetznerApiCredentials,
         timing: HetznerApiTiming,
     ) -> Result<Self, reqwest::Error> {
@@ -71,7 +71,7 @@ impl HetznerHttpTransport {
 
     /// Sends a request, and repeats it after a retryable error or while its resource is locked. Returns `Null` if the
     /// response has no body.
-    pub(super) async fn send(&self, api_request: &HetznerApiRequest) -> Result<Value, HetznerApiError> {
+    pub(crate) async fn send(&self, api_request: &HetznerApiRequest) -> Result<Value, HetznerApiError> {
         let with_backoff =
             || (|| self.send_once(api_request)).retry(self.timing.backoff()).when(api_request.is_retryable);
         with_backoff
@@ -128,7 +128,7 @@ impl HetznerHttpTransport {
     }
 
     /// Returns the error for a response to `request` that does not have the expected format.
-    pub(super) fn invalid_response(&self, request: &HetznerApiRequest, cause: &str) -> HetznerApiError {
+    pub(crate) fn invalid_response(&self, request: &HetznerApiRequest, cause: &str) -> HetznerApiError {
         HetznerApiError::InvalidResponse { request: self.request_line(request), cause: cause.to_owned() }
     }
 

@@ -56,7 +56,7 @@ pub enum HetznerErrorCode {
 }
 
 impl HetznerErrorCode {
-    pub(super) fn from_api_code(code: &str) -> Self {
+    pub(crate) fn from_api_code(code: &str) -> Self {
         code.parse().unwrap_or_else(|_| Self::Other(sanitize::line(code)))
     }
 
@@ -165,7 +165,7 @@ impl HetznerApiError {
     }
 
     /// Returns whether the error is transient, so that a retry may succeed.
-    pub(super) fn is_transient(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Rejected { status: 503, .. } => true,
             Self::Rejected { code, .. } => {
@@ -185,7 +185,7 @@ impl HetznerApiError {
     /// Returns whether the error is transient and the request certainly had no effect.
     ///
     /// A 503 counts only if the API itself refused the request. A gateway may send one after it has passed the request on.
-    pub(super) fn is_transient_without_effect(&self) -> bool {
+    pub(crate) fn is_transient_without_effect(&self) -> bool {
         match self {
             Self::Rejected { status: 503, code: HetznerErrorCode::Maintenance, .. } => true,
             Self::Rejected { status: 503, code: HetznerErrorCode::Other(code), .. } => code == "unavailable",
@@ -205,7 +205,7 @@ impl HetznerApiError {
     }
 
     /// Parses the body of an error response from the Hetzner API.
-    pub(super) fn from_response(request: String, status: u16, body: &[u8]) -> Self {
+    pub(crate) fn from_response(request: String, status: u16, body: &[u8]) -> Self {
         let parsed: Option<HetznerErrorResponse> = serde_json::from_slice(body).ok();
         let (code, message) = match parsed.map(|response| response.error) {
             Some(error) if error.describe().contains(UNSUPPORTED_LOCATION_MESSAGE) => {
@@ -225,8 +225,8 @@ struct HetznerErrorResponse {
 
 /// The error object in a Hetzner API response.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub(super) struct HetznerErrorDetails {
-    pub(super) code: String,
+pub(crate) struct HetznerErrorDetails {
+    pub(crate) code: String,
     #[serde(default)]
     message: String,
     #[serde(default)]
@@ -235,7 +235,7 @@ pub(super) struct HetznerErrorDetails {
 
 impl HetznerErrorDetails {
     /// Formats a Hetzner API error: the message, the code, and any rejected fields with their messages.
-    pub(super) fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let fields = self.details.get("fields").and_then(Value::as_array);
         let fields: Vec<String> = fields.into_iter().flatten().filter_map(describe_field).collect();
         let fields =

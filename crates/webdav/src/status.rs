@@ -2,7 +2,7 @@
 
 use forest_shared_file::{RegistryBackendErrorKind, RegistryBackendOp};
 
-use super::http::HttpResponse;
+use crate::http::HttpResponse;
 
 /// Error for an unsuccessful WebDAV response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -20,7 +20,7 @@ impl WebDavStatusError {
     }
 
     /// Returns what the operator can do about the response, if anything.
-    pub(super) fn next_step(&self) -> Option<&'static str> {
+    pub(crate) fn next_step(&self) -> Option<&'static str> {
         match self.status {
             300..=399 if self.location.is_some() => Some("set registry.url to that host and path"),
             401 | 407 => Some("check registry.username and registry.password"),

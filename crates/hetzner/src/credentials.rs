@@ -13,10 +13,10 @@ pub const STORAGE_API_ENDPOINT: &str = "https://api.hetzner.com/v1";
 #[derive(Debug, Clone)]
 pub struct HetznerApiCredentials {
     /// Base URL of the Hetzner API, without a trailing slash.
-    pub(super) endpoint: String,
+    pub(crate) endpoint: String,
     /// Whether the Hetzner API endpoint is a loopback address.
-    pub(super) is_loopback: bool,
-    pub(super) token: Secret,
+    pub(crate) is_loopback: bool,
+    pub(crate) token: Secret,
 }
 
 /// The reason why an endpoint or a token cannot be used. It holds neither of them.

@@ -15,8 +15,8 @@ use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
 use tokio::net::lookup_host;
 use url::Url;
 
-use super::blocking::AsyncRuntimeThread;
-use super::location::WebDavRegistryUrl;
+use crate::blocking::AsyncRuntimeThread;
+use crate::location::WebDavRegistryUrl;
 
 /// Timeout for a whole WebDAV request. It is much shorter than the age at which the registry lease is considered
 /// abandoned.
@@ -94,7 +94,7 @@ pub enum HttpTransportError {
 
 impl HttpTransportError {
     /// Returns what the operator can do about the failure, if anything.
-    pub(super) fn next_step(&self) -> Option<&str> {
+    pub(crate) fn next_step(&self) -> Option<&str> {
         match self {
             Self::DnsFailed => Some("check its spelling and this machine's DNS settings"),
             Self::ConnectFailed(_) => Some("check the host, the port and this machine's network"),
@@ -246,7 +246,7 @@ fn classify_error(err: &reqwest::Error) -> HttpTransportError {
 }
 
 /// Returns a builder for a client of the WebDAV server at `location`.
-pub(super) fn client_builder(location: &WebDavRegistryUrl) -> reqwest::ClientBuilder {
+pub(crate) fn client_builder(location: &WebDavRegistryUrl) -> reqwest::ClientBuilder {
     http::client_builder(ProxyPolicy::unless_loopback(location.is_local()), system_roots::load())
         .http1_only()
         .dns_resolver(Arc::new(StorageBoxResolver))

@@ -7,11 +7,11 @@ use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::credentials::HetznerApiCredentials;
-use super::endpoints::{HetznerActionResponse, HetznerClient};
-use super::error::HetznerApiError;
-use super::timing::HetznerApiTiming;
-use super::types::{
+use crate::credentials::HetznerApiCredentials;
+use crate::endpoints::{HetznerActionResponse, HetznerClient};
+use crate::error::HetznerApiError;
+use crate::timing::HetznerApiTiming;
+use crate::types::{
     DeprecationNotice, HetznerAction, HetznerLocationPrice, NamedHetznerResource, ResourceLabels,
     ResourceProtection, or_default,
 };
@@ -92,7 +92,7 @@ pub struct StorageBoxType {
 }
 
 /// Client for the Storage Box API.
-pub struct StorageBoxClient(pub(super) HetznerClient);
+pub struct StorageBoxClient(pub(crate) HetznerClient);
 
 impl StorageBoxClient {
     /// Creates a client for Hetzner's Storage Box API.

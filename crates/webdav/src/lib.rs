@@ -1,11 +1,14 @@
-//! The registry's WebDAV backend, through which the CLI accesses the directory that the nodes mount.
+//! A WebDAV client, through which a laptop or a phone reaches the directory that the nodes mount.
 //!
-//! [`WebDavBackend`] and the file system backend share one update algorithm (`forest_core::registry`), and none of it is
-//! implemented here. [`backend`] describes how file system operations are emulated over HTTP.
-//!
-//! - [`WebDavRegistryUrl`] splits the URL into a directory and a file name.
+//! - [`WebDavBackend`] is a storage for [`forest_shared_file`], which has the whole update algorithm. [`backend`]
+//!   describes how file system operations are emulated over HTTP. Its calls block.
+//! - [`HttpTransport`] carries the backend's requests, and [`WebDavClient`] is its real implementation.
+//! - [`WebDavArtifactStore`] uploads large files. Its calls are asynchronous.
+//! - [`WebDavRegistryUrl`] splits a URL into a directory and a file name.
 //! - [`propfind`] parses listings, [`status`] status codes, and `etag` ETags. All are pure.
-//! - [`HttpTransport`] is the transport trait, and [`WebDavClient`] is its real implementation.
+//!
+//! This crate must not know what the files contain: it has no nodes, forests or backups. It reads no configuration, and
+//! only its advice, such as [`next_step`], names the keys from which the caller took the URL and the login.
 //!
 //! Credentials are sent only to the configured host because redirects are never followed. They never appear in a URL,
 //! an error or a log, and the password never appears in `Debug` output. Every request has a timeout.
@@ -29,7 +32,7 @@ pub use location::WebDavRegistryUrl;
 pub use upload::WebDavArtifactStore;
 
 /// Returns what the operator can do about `error`, if a WebDAV request has caused it.
-pub(crate) fn next_step<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a str> {
+pub fn next_step<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a str> {
     if let Some(response) = error.downcast_ref::<status::WebDavStatusError>() {
         return response.next_step();
     }

@@ -11,7 +11,7 @@ use forest_shared_file::{
 };
 
 use super::{TRASH_PREFIX, WebDavBackend};
-use crate::webdav::status::WebDavStatusError;
+use crate::status::WebDavStatusError;
 
 /// Number of consecutive WebDAV conformance checks with a rejected request after which the failure is considered
 /// permanent. With the delays between attempts, this takes several seconds.

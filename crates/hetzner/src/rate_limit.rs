@@ -7,7 +7,7 @@ use reqwest::header::HeaderMap;
 
 /// The Hetzner API's request quota as reported by the latest response. It is unknown before the first response.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct HetznerRateLimiter {
+pub(crate) struct HetznerRateLimiter {
     limit: u32,
     remaining: u32,
     /// Send time of the most recently scheduled Hetzner API request.
@@ -16,7 +16,7 @@ pub(super) struct HetznerRateLimiter {
 
 impl HetznerRateLimiter {
     /// Updates the remaining request quota from a response's rate limit headers.
-    pub(super) fn update(&mut self, headers: &HeaderMap) {
+    pub(crate) fn update(&mut self, headers: &HeaderMap) {
         let number = |name| headers.get(name)?.to_str().ok()?.trim().parse().ok();
         if let (Some(limit), Some(remaining)) = (number("ratelimit-limit"), number("ratelimit-remaining")) {
             (self.limit, self.remaining) = (limit, remaining);
@@ -25,7 +25,7 @@ impl HetznerRateLimiter {
 
     /// Returns the delay before the next Hetzner API request. There is none while more than 5% of the quota remains.
     /// Below that, requests are paced at the refill rate to leave quota for the project's other clients.
-    pub(super) fn reserve(&mut self, now: Instant) -> Duration {
+    pub(crate) fn reserve(&mut self, now: Instant) -> Duration {
         if self.limit == 0 || self.remaining > self.limit / 20 {
             return Duration::ZERO;
         }

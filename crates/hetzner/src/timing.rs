@@ -38,7 +38,7 @@ impl HetznerApiTiming {
     }
 
     /// Returns a backoff of five retries, with jitter so that clients do not retry in step.
-    pub(super) fn backoff(&self) -> ExponentialBuilder {
+    pub(crate) fn backoff(&self) -> ExponentialBuilder {
         let builder = ExponentialBuilder::new()
             .with_min_delay(self.min_retry_delay)
             .with_max_delay(self.max_retry_delay);
@@ -47,7 +47,7 @@ impl HetznerApiTiming {
 
     /// Returns the retry policy for a locked Hetzner resource. An action usually holds its lock for seconds, and rarely
     /// for a minute.
-    pub(super) fn locked_retry_policy(&self) -> ConstantBuilder {
+    pub(crate) fn locked_retry_policy(&self) -> ConstantBuilder {
         ConstantBuilder::new().with_delay(self.locked_retry_delay).with_max_times(45)
     }
 }

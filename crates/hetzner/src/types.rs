@@ -7,13 +7,13 @@ use std::net::{IpAddr, Ipv6Addr};
 use forest_basics::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::error::HetznerErrorDetails;
+use crate::error::HetznerErrorDetails;
 
 /// Key-value labels of a Hetzner resource.
 pub type ResourceLabels = BTreeMap<String, String>;
 
 /// Deserializes null as the default value, like a missing field.
-pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
     Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
@@ -158,7 +158,7 @@ pub struct HetznerAction {
     #[serde(default)]
     pub status: HetznerActionStatus,
     /// The error, if the asynchronous Hetzner action failed.
-    pub(super) error: Option<HetznerErrorDetails>,
+    pub(crate) error: Option<HetznerErrorDetails>,
 }
 
 /// Status of an asynchronous Hetzner action. An unknown status is treated as running.

@@ -16,8 +16,8 @@ use reqwest::header::CONTENT_LENGTH;
 use reqwest::{Body, Method, StatusCode};
 use url::Url;
 
-use super::http::{REQUEST_TIMEOUT, WebDavCredentials, WebDavSetupError};
-use super::location::WebDavRegistryUrl;
+use crate::http::{REQUEST_TIMEOUT, WebDavCredentials, WebDavSetupError};
+use crate::location::WebDavRegistryUrl;
 
 /// Base timeout of an upload, regardless of its size.
 const BASE_UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
@@ -47,7 +47,7 @@ impl WebDavArtifactStore {
         location: WebDavRegistryUrl,
         credentials: WebDavCredentials,
     ) -> Result<Self, WebDavSetupError> {
-        let builder = super::http::client_builder(&location).connect_timeout(REQUEST_TIMEOUT);
+        let builder = crate::http::client_builder(&location).connect_timeout(REQUEST_TIMEOUT);
         let client = builder.build().map_err(WebDavSetupError::HttpClient)?;
         Ok(Self { location, credentials, client })
     }

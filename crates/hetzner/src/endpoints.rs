@@ -6,11 +6,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::credentials::HetznerApiCredentials;
-use super::error::{HetznerApiError, HetznerErrorCode};
-use super::timing::HetznerApiTiming;
-use super::transport::{HetznerApiRequest, HetznerHttpTransport};
-use super::types::{
+use crate::credentials::HetznerApiCredentials;
+use crate::error::{HetznerApiError, HetznerErrorCode};
+use crate::timing::HetznerApiTiming;
+use crate::transport::{HetznerApiRequest, HetznerHttpTransport};
+use crate::types::{
     CloudFirewall, CloudServer, CreateServerRequest, DatacenterLocation, FirewallRule, HetznerAction,
     HetznerPlacementGroup, HetznerServerType, HetznerSshPublicKey, OsImage, PrivateNetwork, ResourceLabels,
 };
@@ -22,9 +22,9 @@ const MAX_PAGES: usize = 400;
 
 /// Client for the Cloud API. Its requests share the limits on their rate and concurrency.
 pub struct HetznerClient {
-    pub(super) transport: HetznerHttpTransport,
+    pub(crate) transport: HetznerHttpTransport,
     /// URL path at which the status of Hetzner's asynchronous actions is polled.
-    pub(super) actions_path: &'static str,
+    pub(crate) actions_path: &'static str,
 }
 
 /// Hetzner's response to a request to create a server.
@@ -241,7 +241,7 @@ impl HetznerClient {
 
     /// Fetches all pages of a Hetzner API listing. `resource` is the path, and its last segment is the key of the items
     /// in each response.
-    pub(super) async fn list_all_pages<T: DeserializeOwned>(
+    pub(crate) async fn list_all_pages<T: DeserializeOwned>(
         &self,
         resource: &str,
         query: &[(&'static str, &str)],
@@ -265,7 +265,7 @@ impl HetznerClient {
     }
 
     /// Sends a POST that starts one asynchronous action.
-    pub(super) async fn start_action(
+    pub(crate) async fn start_action(
         &self,
         path: &str,
         body: Value,
@@ -275,7 +275,7 @@ impl HetznerClient {
 
     /// Sends a POST that is not safe to repeat, because the resource has no unique name and a retry could create a
     /// duplicate.
-    pub(super) async fn post_once<T: DeserializeOwned>(
+    pub(crate) async fn post_once<T: DeserializeOwned>(
         &self,
         path: impl Into<String>,
         body: Value,
@@ -288,7 +288,7 @@ impl HetznerClient {
     }
 
     /// Sends a POST and returns the field `key` of the response.
-    pub(super) async fn post_and_extract<T: DeserializeOwned>(
+    pub(crate) async fn post_and_extract<T: DeserializeOwned>(
         &self,
         path: impl Into<String>,
         body: Value,
@@ -301,7 +301,7 @@ impl HetznerClient {
 
     /// Sends a DELETE request to the Hetzner API. Returns `None` if the resource is already gone or the response is
     /// empty.
-    pub(super) async fn delete<T: DeserializeOwned>(
+    pub(crate) async fn delete<T: DeserializeOwned>(
         &self,
         path: String,
     ) -> Result<Option<T>, HetznerApiError> {
@@ -337,8 +337,8 @@ impl HetznerClient {
 }
 
 #[derive(Deserialize)]
-pub(super) struct HetznerActionResponse {
-    pub(super) action: HetznerAction,
+pub(crate) struct HetznerActionResponse {
+    pub(crate) action: HetznerAction,
 }
 
 fn label_selector_target(selector: &str) -> Value {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use forest_basics::wait::Poller;
 
-use super::endpoints::HetznerClient;
-use super::error::{HetznerApiError, HetznerErrorCode};
-use super::types::{HetznerAction, HetznerActionStatus};
+use crate::endpoints::HetznerClient;
+use crate::error::{HetznerApiError, HetznerErrorCode};
+use crate::types::{HetznerAction, HetznerActionStatus};
 
 /// Maximum number of asynchronous Hetzner actions whose status one request polls.
 const MAX_ACTIONS_PER_POLL: usize = 25;
@@ -75,7 +75,7 @@ impl HetznerClient {
     }
 
     /// Waits for `actions` to finish, and fails if one of them has failed.
-    pub(crate) async fn wait_for_success(
+    pub async fn wait_for_success(
         &self,
         actions: impl IntoIterator<Item = HetznerAction>,
         timeout: Duration,

@@ -39,11 +39,11 @@ use forest_shared_file::{
 use jiff::Timestamp;
 use url::Url;
 
-use super::etag::HttpCacheValidators;
-use super::http::{HttpRequest, HttpResponse, HttpTransport};
-use super::location::WebDavRegistryUrl;
-use super::propfind::{self, WebDavListingError};
-use super::status::{WebDavStatusError, error_kind, is_success};
+use crate::etag::HttpCacheValidators;
+use crate::http::{HttpRequest, HttpResponse, HttpTransport};
+use crate::location::WebDavRegistryUrl;
+use crate::propfind::{self, WebDavListingError};
+use crate::status::{WebDavStatusError, error_kind, is_success};
 
 /// Name prefix of WebDAV directories that were moved away for deletion. Later holders of the registry lease clean up
 /// any leftovers.
@@ -92,7 +92,7 @@ impl WebDavBackend {
     }
 
     /// Creates a WebDAV directory at `url`.
-    pub(super) fn mkcol(&self, url: &Url) -> Result<(), RegistryBackendError> {
+    pub(crate) fn mkcol(&self, url: &Url) -> Result<(), RegistryBackendError> {
         self.send_checked(RegistryBackendOp::Mkdir, "MKCOL", url, &[], &[]).map(drop)
     }
 

@@ -3,7 +3,7 @@
 use forest_shared_file::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
 use url::Url;
 
-use super::backend::WebDavBackend;
+use crate::backend::WebDavBackend;
 
 /// Creates the registry's WebDAV directory and any missing parents. Existing directories are left unchanged.
 ///

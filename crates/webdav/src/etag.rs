@@ -3,23 +3,23 @@
 
 use forest_shared_file::FileVersionTag;
 
-use super::http::HttpResponse;
+use crate::http::HttpResponse;
 
 /// The `ETag` and `Last-Modified` values of a file in one HTTP response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct HttpCacheValidators {
+pub(crate) struct HttpCacheValidators {
     etag: Option<String>,
     last_modified: Option<String>,
 }
 
 impl HttpCacheValidators {
-    pub(super) fn from_response(response: &HttpResponse) -> Self {
+    pub(crate) fn from_response(response: &HttpResponse) -> Self {
         Self { etag: response.etag.clone(), last_modified: response.last_modified.clone() }
     }
 
     /// Encodes `ETag` and `Last-Modified` as the version tag that a registry update carries from read to commit. A
     /// newline separates them because header values cannot contain one.
-    pub(super) fn to_tag(&self) -> FileVersionTag {
+    pub(crate) fn to_tag(&self) -> FileVersionTag {
         if *self == Self::default() {
             return FileVersionTag(None);
         }
@@ -28,14 +28,14 @@ impl HttpCacheValidators {
         FileVersionTag(Some(format!("{}\n{}", text(&self.etag), text(&self.last_modified))))
     }
 
-    pub(super) fn from_tag(tag: &FileVersionTag) -> Self {
+    pub(crate) fn from_tag(tag: &FileVersionTag) -> Self {
         let (etag, modified) = tag.0.as_deref().and_then(|text| text.split_once('\n')).unwrap_or_default();
         let part = |text: &str| if text.is_empty() { None } else { Some(text.to_owned()) };
         Self { etag: part(etag), last_modified: part(modified) }
     }
 
     /// Returns the header that makes a PUT fail if the file has changed.
-    pub(super) fn precondition(&self) -> Option<(&'static str, String)> {
+    pub(crate) fn precondition(&self) -> Option<(&'static str, String)> {
         let strong = self.etag.clone().filter(|etag| !etag.starts_with("W/"));
         let etag = strong.map(|etag| ("If-Match", etag));
         etag.or_else(|| Some(("If-Unmodified-Since", self.last_modified.clone()?)))
@@ -43,7 +43,7 @@ impl HttpCacheValidators {
 
     /// Returns whether two sets of HTTP validators describe the same version of a file. The weak prefix is ignored
     /// because a weak ETag becomes strong over time.
-    pub(super) fn is_same_version(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_version(&self, other: &Self) -> bool {
         let opaque = |validators: &Self| {
             validators.etag.as_deref().map(|etag| etag.trim_start_matches("W/").to_owned())
         };

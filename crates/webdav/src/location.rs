@@ -105,7 +105,7 @@ impl WebDavRegistryUrl {
 }
 
 /// Returns the decoded, non-empty segments of a URL's path.
-pub(super) fn decoded_segments(url: &Url) -> Vec<String> {
+pub(crate) fn decoded_segments(url: &Url) -> Vec<String> {
     url.path_segments().into_iter().flatten().filter(|part| !part.is_empty()).map(percent_decode).collect()
 }
 

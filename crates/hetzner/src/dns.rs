@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::types::{HetznerAction, or_default};
-use super::{HetznerApiError, HetznerClient};
+use crate::types::{HetznerAction, or_default};
+use crate::{HetznerApiError, HetznerClient};
 
 /// A registered domain.
 #[derive(Debug, Clone, Deserialize)]

@@ -6,11 +6,11 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::endpoints::HetznerActionResponse;
-use super::error::HetznerApiError;
-use super::storage::{StorageBoxAccessSettings, StorageBoxClient};
-use super::transport::HetznerApiRequest;
-use super::types::{HetznerAction, ResourceLabels, or_default};
+use crate::endpoints::HetznerActionResponse;
+use crate::error::HetznerApiError;
+use crate::storage::{StorageBoxAccessSettings, StorageBoxClient};
+use crate::transport::HetznerApiRequest;
+use crate::types::{HetznerAction, ResourceLabels, or_default};
 
 /// A Storage Box subaccount: a separate login that is confined to one directory.
 #[derive(Debug, Clone, PartialEq, Deserialize)]

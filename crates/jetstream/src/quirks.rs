@@ -27,7 +27,7 @@ pub fn keeps_stale_voters(api_level: u32) -> bool {
 
 /// The reason for refusing a change of replicas under [`ReplicaProtocol::Mixed`].
 pub(crate) const MIXED_VERSIONS_OBSTACLE: &str =
-    "only some servers run nats-server 2.15 or newer; finish the upgrade with `morpheus upgrade`";
+    "only some servers run nats-server 2.15 or newer; finish the upgrade with `morpheus upgrade FOREST`";
 
 /// The way in which the servers of a cluster change the replicas of a stream. The mover's planner documents each
 /// consequence next to the rule that it needs.

@@ -4,10 +4,11 @@ use forest_core::suggested_command::{CommandInText, equivalent_for_unmanaged_for
 
 use crate::repository::{files, read};
 
-/// Returns the string literals of the programs, each with its file, without those of tests.
+/// Returns the string literals of the programs and their libraries, each with its file, without those of tests.
 fn messages() -> Vec<(String, String)> {
     let is_program_source = |file: &String| {
-        ["agent/src/", "cli/src/", "crates/core/src/"].iter().any(|dir| file.starts_with(dir))
+        ["agent/", "cli/", "crates/"].iter().any(|dir| file.starts_with(dir))
+            && file.contains("/src/")
             && std::path::Path::new(file).extension().is_some_and(|extension| extension == "rs")
             && !file.ends_with("tests.rs")
     };

@@ -9,8 +9,8 @@ use clap_complete::Shell;
 use forest_basics::binary::Sha256;
 use forest_basics::id::NodeId;
 use forest_basics::time;
+use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::RestartOptions;
-use forest_core::signed_document::OperatorPublicKey;
 use url::Url;
 
 use crate::config::BinaryDownloadUrlAndDigest;

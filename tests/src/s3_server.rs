@@ -10,7 +10,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use forest_core::backup::{BucketAccess, BucketCredentials};
+use forest_core::backup_location::{BucketAccess, BucketCredentials};
 use serde_json::json;
 use tempfile::TempDir;
 

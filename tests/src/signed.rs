@@ -7,9 +7,10 @@ use std::sync::LazyLock;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::yaml::raw;
 use forest_core::ca::RootCa;
+use forest_core::keys::OperatorKey;
 use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
 use forest_core::signed_document::{
-    self, ForestDocument, Member, MemberState, OperatorKey, SignedForestDocument, TrustedDocument,
+    self, ForestDocument, Member, MemberState, SignedForestDocument, TrustedDocument,
 };
 use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
-use forest_core::backup::{BackupId, BackupManifest, PendingBackup, StoragePermissions, WritableRepository};
+use forest_core::backup::{BackupManifest, PendingBackup, StoragePermissions, WritableRepository};
+use forest_core::backup_location::BackupId;
 use forest_core::output::NodeBackupOutput;
 use forest_core::rpc::{
     BackUp, BackUpToCaller, CheckBucket, PlanRestore, Restore, RpcMessage, SnapshotLocation, VerifySnapshots,

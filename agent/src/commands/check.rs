@@ -7,11 +7,9 @@ use std::sync::Arc;
 use comfy_table::{Cell, Color};
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
-use forest_core::health::{
-    HealthCheckName, HealthReport, HealthStatus, ReconcileStepName, ReportedHealthCheckResult,
-};
+use forest_core::health::{HealthCheckName, HealthReport, ReconcileStepName, ReportedHealthCheckResult};
 use forest_core::output::{CheckOutput, DryRunStepName, DryRunStepOutcome, DryRunStepPrediction};
 use forest_core::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildCommand;

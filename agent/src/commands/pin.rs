@@ -117,7 +117,7 @@ fn with_pins(text: &str, path: &Path, pins: &OperatorPins) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::signed_document::OperatorKey;
+    use forest_core::keys::OperatorKey;
 
     use super::*;
 

@@ -4,10 +4,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use comfy_table::{Attribute, Cell, Color};
+use forest_basics::reason::HealthStatus;
 use forest_basics::sanitize;
 use forest_basics::time::format_duration;
 use forest_core::health::{
-    AgentStep, CertificateReport, HealthReport, HealthStatus, NimsforestRole, ReportedHealthCheckResult,
+    AgentStep, CertificateReport, HealthReport, NimsforestRole, ReportedHealthCheckResult,
 };
 use serde_json::Value;
 

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use forest_basics::engine_exit::LastEngineExit;
-use forest_basics::reason::{Reason, ReceivedReasonCode};
+use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
 use forest_basics::time::rfc3339;
 use forest_core::health::{
-    EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport, HealthStatus,
+    EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport,
     InformationalHealthNotice, NimsforestRole, PeerConnectivityReport, ReportedHealthCheckResult,
     RunningBinaries,
 };

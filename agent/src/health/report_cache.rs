@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use forest_core::health::HealthStatus;
+use forest_basics::reason::HealthStatus;
 use jiff::Timestamp;
 
 use crate::health::{HttpCallerTrustLevel, build_report};

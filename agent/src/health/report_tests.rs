@@ -4,8 +4,9 @@ use std::time::Duration;
 use forest_basics::fault::Fault;
 use forest_core::ca::{RootCa, SuppliedCertificate};
 use forest_core::health::{AgentStep, CertificateReport};
+use forest_core::keys::OperatorKey;
 use forest_core::node_key::NodeKey;
-use forest_core::signed_document::{ForestDocument, OperatorKey};
+use forest_core::signed_document::ForestDocument;
 use forest_core::spec::ForestSpec;
 
 use super::*;

@@ -16,9 +16,9 @@ use axum::{Extension, Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::{ForestState, diagnose};
-use forest_core::health::{CONTENT_TYPE, HealthStatus};
+use forest_core::health::CONTENT_TYPE;
 use forest_core::node_hosts::NodeHosts;
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,

@@ -10,13 +10,14 @@ use forest_basics::clock_skew::ClockSkew;
 use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{
-    AgentStep, EngineLoad, HealthCheckName, HealthStatus, JetStreamUsageReport, MachineBootReport,
-    NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
+    AgentStep, EngineLoad, HealthCheckName, JetStreamUsageReport, MachineBootReport, NimsforestRole,
+    NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
 };
+use forest_core::keys::OperatorPublicKey;
 use forest_core::server_config::ServerConfigProgress;
-use forest_core::signed_document::{OperatorPublicKey, SignedDocumentVersion};
+use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::spec::ForestSpec;
 use jiff::Timestamp;
 use tokio::sync::watch;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::cluster_record::QuorumWitnessAssignment;
-use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
+use forest_core::health::{HealthCheckName, ReconcileStepName};
 use forest_core::meta_voters::MetaVoters;
 use forest_host::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 

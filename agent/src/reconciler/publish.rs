@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::time::round_to_seconds;
 use forest_core::health::{
-    AgentStep, HealthStatus, JetStreamUsageReport, MachineBootReport, NimsforestRole, ReconcileStepName,
+    AgentStep, JetStreamUsageReport, MachineBootReport, NimsforestRole, ReconcileStepName,
 };
 use forest_core::jetstream_config::JetStreamSyncPolicy;
 use forest_core::output::{EventStatus, EventSubject};

@@ -259,8 +259,8 @@ fn webpki_cause(error: &rustls::Error) -> Option<&webpki::Error> {
 #[cfg(test)]
 mod tests {
     use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
+    use forest_core::keys::OperatorKey;
     use forest_core::node_key::NodeKey;
-    use forest_core::signed_document::OperatorKey;
 
     use super::*;
     use crate::share::registry_client::first_document;

@@ -12,9 +12,8 @@ use std::time::Duration;
 
 use forest_basics::address::{IpAddressScope, NodeAddress};
 use forest_basics::id::ForestId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
-use forest_core::health::HealthStatus;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, ClientProtocol};
 use futures::future::{join_all, select_ok};

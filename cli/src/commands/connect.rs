@@ -10,8 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
-use forest_basics::reason::Reason;
-use forest_core::health::HealthStatus;
+use forest_basics::reason::{HealthStatus, Reason};
 use schemars::JsonSchema;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt as _};

@@ -3,13 +3,12 @@
 use std::time::{Duration, Instant};
 
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::wait::Poller;
 use forest_core::diagnosis::{
     Diagnosis, ForestState, MachineState, NodeObservation, NodeState, Problem, ProblemSubject, Remedy,
     RemedyAction, describe_operation, diagnose,
 };
-use forest_core::health::HealthStatus;
 use forest_core::node_hosts::NodeHosts;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::MachineProviderKind;

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::{Problem, ProblemSubject, RemedyAction};
-use forest_core::health::HealthStatus;
 use tokio::time::timeout;
 
 use super::examination::Examination;

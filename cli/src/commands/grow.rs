@@ -4,10 +4,9 @@ pub(super) mod report;
 
 use clap::Args;
 use forest_basics::id::ForestId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::time;
 use forest_core::diagnosis::{ForestState, Remedy, RemedyAction, diagnose};
-use forest_core::health::HealthStatus;
 use forest_core::spec::MachineProviderKind;
 use jiff::Timestamp;
 

@@ -9,7 +9,8 @@ mod recover;
 
 use clap::{Args, Subcommand};
 use forest_basics::reason::Reason;
-use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
+use forest_core::keys::OperatorPublicKey;
+use forest_core::signed_document::ForestDocument;
 use schemars::JsonSchema;
 use serde::Serialize;
 

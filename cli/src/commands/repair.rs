@@ -4,9 +4,8 @@
 
 use clap::Args;
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::{ForestState, NodeState, RemedyAction, diagnose};
-use forest_core::health::HealthStatus;
 use forest_core::streams::sequence_gap::SequenceGap;
 use forest_core::streams::{DataAvailability, StreamHealthReport, StreamProblem};
 

@@ -8,10 +8,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::wait::Poller;
 use forest_core::diagnosis::{Diagnosis, ForestState, NodeObservation};
-use forest_core::health::{HealthStatus, InformationalHealthNotice, NimsforestRole};
+use forest_core::health::{InformationalHealthNotice, NimsforestRole};
 use forest_core::spec::ForestSpec;
 use jiff::Timestamp;
 

@@ -1,9 +1,8 @@
 //! `morpheus stream list`: lists every stream and consumer of a forest, with the state of their replicas.
 
 use clap::Args;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::{Problem, ProblemSubject};
-use forest_core::health::HealthStatus;
 use forest_core::streams::{
     DataAvailability, InventoryCompleteness, InventoryConsumer, InventoryStream, StreamHealthReport,
     StreamInventory,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
-use forest_core::signed_document::{InvalidOperatorKey, OperatorKey};
+use forest_core::keys::{InvalidOperatorKey, OperatorKey};
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 
 use super::expand::decode;

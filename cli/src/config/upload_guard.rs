@@ -8,7 +8,7 @@ use std::path::Path;
 
 use forest_basics::secret::Secret;
 use forest_basics::yaml::raw::YamlValue;
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 
 use super::expand::{expand, referenced_variables};
 use super::{CONFIG_KEYS, is_secret, legacy, load_with, locate_config};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::NodeLiveness;
-use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_core::health::HealthCheckName;
 use forest_core::meta_voters::MetaVoters;
 
 use crate::error::CliError;

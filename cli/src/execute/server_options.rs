@@ -136,7 +136,7 @@ pub(crate) async fn validate_locally(
 #[cfg(test)]
 mod tests {
     use forest_core::ca::RootCa;
-    use forest_core::signed_document::OperatorKey;
+    use forest_core::keys::OperatorKey;
 
     use super::*;
     use crate::host::environment::EnvironmentVariables;

@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
-use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::health::HealthCheckName;
 use forest_core::rpc::{MoveShare, ShareCopies};
 use forest_core::signed_document::{ShareLocation, TrustedDocument};
 

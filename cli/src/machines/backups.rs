@@ -6,7 +6,7 @@ use forest_basics::binary::EngineKind;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
-use forest_core::backup::BackupId;
+use forest_core::backup_location::BackupId;
 
 use super::context::CliCommandContext;
 use super::dispatch::{open_local_provider, share_of};

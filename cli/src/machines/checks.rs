@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
-use forest_basics::reason::{Reason, ReceivedReasonCode};
-use forest_core::health::HealthStatus;
+use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -6,8 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_basics::id::{ForestId, NodeId};
-use forest_basics::reason::Reason;
-use forest_core::health::HealthStatus;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::registry::Registry;
 use forest_core::rpc::{AgentRequest, ExportDocument};
 use forest_core::signed_document::SignedForestDocument;

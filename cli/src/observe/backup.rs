@@ -15,12 +15,14 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 use forest_core::backup::{
-    BackupAuthor, BackupCatalog, BackupId, BackupIdentity, BackupManifest, BackupRepository, BackupTrust,
-    BucketAccess, DataListings, VerifiedBackup,
+    BackupAuthor, BackupCatalog, BackupIdentity, BackupManifest, BackupRepository, BackupTrust, DataListings,
+    VerifiedBackup,
 };
+use forest_core::backup_location::{BackupId, BucketAccess};
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
+use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::UnlockedSnapshot;
-use forest_core::signed_document::{ForestDocument, OperatorPublicKey, StatementAuthor, TrustedDocument};
+use forest_core::signed_document::{ForestDocument, StatementAuthor, TrustedDocument};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 

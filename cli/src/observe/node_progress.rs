@@ -111,7 +111,8 @@ impl NodeProgress {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::health::{HealthStatus, JetStreamUsageReport};
+    use forest_basics::reason::HealthStatus;
+    use forest_core::health::JetStreamUsageReport;
     use forest_core::streams::StreamHealthReport;
 
     use super::*;

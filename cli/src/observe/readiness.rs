@@ -2,11 +2,10 @@
 
 use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::describe_cause;
 use forest_core::health::{
-    AgentStep, HealthCheckName, HealthReport, HealthStatus, NimsforestRole, PeerConnectivityReport,
-    ReconcileStepName,
+    AgentStep, HealthCheckName, HealthReport, NimsforestRole, PeerConnectivityReport, ReconcileStepName,
 };
 
 use crate::sanitize;

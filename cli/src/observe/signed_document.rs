@@ -227,7 +227,7 @@ impl LocatedForest<'_> {
 #[cfg(test)]
 mod tests {
     use forest_core::ca::RootCa;
-    use forest_core::signed_document::OperatorKey;
+    use forest_core::keys::OperatorKey;
 
     use super::*;
 

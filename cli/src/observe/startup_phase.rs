@@ -1,8 +1,9 @@
 //! Reduces the many states of a starting node to a few phases, and distinguishes normal waits from faults. This module
 //! does no I/O.
 
+use forest_basics::reason::HealthStatus;
 use forest_core::diagnosis::describe_fault;
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthReport};
 
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError};
 

@@ -5,11 +5,11 @@ use std::sync::LazyLock;
 
 use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::version::NatsVersion;
-use forest_core::backup::BackupId;
+use forest_core::backup_location::BackupId;
 use forest_core::cluster_record::NodeLeaveStage;
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::node_key::NodePublicKey;
 use forest_core::registry::Registry;
 use forest_core::server_config::ServerConfigState;

@@ -1,7 +1,6 @@
 //! Fetches the stream inventory and the stream problems from a forest's agents.
 
-use forest_basics::reason::Reason;
-use forest_core::health::HealthStatus;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::rpc::ListStreams;
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamInventory};
 use futures::future::join_all;

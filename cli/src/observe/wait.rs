@@ -7,8 +7,8 @@ use std::process::Child;
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
-use forest_core::health::{HealthReport, HealthStatus};
+use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::health::HealthReport;
 use tokio::time::Instant;
 
 use crate::error::CliError;

@@ -1,6 +1,6 @@
 //! Plans the changes to the members' keys that create or remove no machine, and the delivery of the signed document.
 
-use forest_core::health::HealthStatus;
+use forest_basics::reason::HealthStatus;
 
 use crate::observe::state::ObservedNode;
 use crate::plan::summary::ChangeAction;

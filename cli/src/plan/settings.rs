@@ -1,9 +1,9 @@
 //! Plans a change to the users and to the settings that need no new machine, binary or server option.
 
 use forest_basics::binary::EngineKind;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::ca::SuppliedCertificate;
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus};
+use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{
     ClientProtocol, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec, SpecDifference,

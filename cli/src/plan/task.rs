@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::backup::BackupId;
-use forest_core::signed_document::{ClosedPorts, OperatorPublicKey};
+use forest_core::backup_location::BackupId;
+use forest_core::keys::OperatorPublicKey;
+use forest_core::signed_document::ClosedPorts;
 use forest_core::spec::AuthorizedKey;
 use forest_core::streams::declared::RemovedDeclaration;
 use forest_core::streams::sequence_gap::SequenceGap;

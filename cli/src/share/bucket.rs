@@ -9,7 +9,8 @@ use std::sync::Arc;
 use forest_basics::http::system_roots;
 use forest_basics::id::ForestId;
 use forest_basics::secret::Secret;
-use forest_core::backup::{BucketAccess, BucketCredentials, BucketUrl, S3Storage, WritableRepository};
+use forest_core::backup::{S3Storage, WritableRepository};
+use forest_core::backup_location::{BucketAccess, BucketCredentials, BucketUrl};
 
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;

@@ -10,8 +10,9 @@
 use std::collections::BTreeMap;
 
 use forest_basics::id::NodeId;
+use forest_core::keys::OperatorPublicKey;
 use forest_core::signed_document::{
-    DocumentSummary, ForestDocument, OperatorPins, OperatorPublicKey, SignedForestDocument, TrustedDocument,
+    DocumentSummary, ForestDocument, OperatorPins, SignedForestDocument, TrustedDocument,
 };
 
 use super::voters::Voters;

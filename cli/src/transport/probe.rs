@@ -21,12 +21,11 @@ use forest_basics::error::root_cause_message;
 use forest_basics::http::request_failure::{CertificateRejection, RequestFailure, RequestFailureKind};
 use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_basics::id::{ForestId, NodeId};
+use forest_basics::reason::HealthStatus;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
 use forest_core::diagnosis::{NodeLiveness, NodeObservation, describe_cause, describe_fault};
-use forest_core::health::{
-    AgentStep, EngineLoad, HealthCheckName, HealthReport, HealthStatus, NimsforestRole,
-};
+use forest_core::health::{AgentStep, EngineLoad, HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::nats_monitor::Varz;
 use forest_core::node_key::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity};

@@ -6,12 +6,14 @@
 
 mod classes;
 mod received;
+mod status;
 
 use std::fmt;
 
 use serde::{Serialize, Serializer};
 
 pub use received::ReceivedReasonCode;
+pub use status::HealthStatus;
 
 macro_rules! reasons {
     ($(

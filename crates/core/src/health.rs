@@ -9,7 +9,6 @@ mod jetstream;
 mod monitoring;
 mod roles;
 mod schema;
-mod status;
 mod step;
 
 use std::collections::BTreeMap;
@@ -19,7 +18,7 @@ use std::ops::{Index, IndexMut};
 use forest_basics::binary::EngineKind;
 use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::id::{ForestId, NodeId};
-use forest_basics::reason::{Reason, ReceivedReasonCode};
+use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
 use forest_basics::time::Rfc3339Schema;
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -37,7 +36,6 @@ pub use monitoring::{
     ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,
 };
 pub use roles::role_labels;
-pub use status::HealthStatus;
 pub use step::{AgentStep, ReconcileStepName};
 
 /// The media type of the health endpoint's response.

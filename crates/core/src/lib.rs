@@ -7,6 +7,7 @@
 pub mod account;
 pub mod agent_yaml;
 pub mod backup;
+pub mod backup_location;
 pub mod ca;
 pub mod cluster_record;
 #[cfg(feature = "async")]
@@ -15,6 +16,7 @@ pub mod diagnosis;
 pub mod engine_files;
 pub mod health;
 pub mod jetstream_config;
+pub mod keys;
 pub mod meta_voters;
 pub mod nats_monitor;
 pub mod nats_names;

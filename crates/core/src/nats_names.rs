@@ -5,6 +5,9 @@ use std::str::FromStr;
 
 use forest_basics::serde_as_text;
 
+/// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
+pub const NODE_TAG_PREFIX: &str = "node:";
+
 /// The first character of a user's public nkey.
 const USER_NKEY_PREFIX: char = 'U';
 /// Maximum length of a user name, which becomes part of file names.

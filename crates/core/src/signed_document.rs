@@ -18,7 +18,6 @@ mod acknowledgements;
 mod admission;
 mod backup;
 mod dropped_secrets;
-mod key;
 mod membership;
 mod operation;
 mod retired_passwords;
@@ -45,15 +44,15 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
-use crate::backup::BucketCredentials;
+use crate::backup_location::BucketCredentials;
 use crate::ca::{RootCa, SuppliedCertificate};
 use crate::engine_files::EngineFiles;
+use crate::keys::{OperatorKey, OperatorPublicKey};
 use crate::nats_names::NatsUserName;
 use crate::spec::{ForestSpec, NotifyUrls};
 
 pub use acknowledgements::AcknowledgedLoss;
 pub use admission::{AdmissionError, FormerMember};
-pub use key::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
 pub use retired_passwords::RetiredPassword;

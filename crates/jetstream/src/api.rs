@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forest_core::account::qualify;
 use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo, JetStreamListPage, StreamConfig, StreamInfo};
-use forest_core::streams::NODE_TAG_PREFIX;
+use forest_core::nats_names::NODE_TAG_PREFIX;
 use forest_core::streams::replica_count::ReplicaSetting;
 use futures::future::try_join_all;
 use serde::de::DeserializeOwned;

@@ -8,22 +8,23 @@ use std::time::Duration;
 use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::nimsforest::LeaderLease;
 use forest_basics::id::{ForestId, NodeId};
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::testing::{assert_json_includes, parse_losslessly, read_sample, sample_path};
 use forest_core::backup::{
-    BackupDirectory, BackupId, BackupIdentity, BackupRepository, BackupTrust, MANIFEST_FORMAT,
-    SnapshotFileKind, decrypt_reader,
+    BackupDirectory, BackupIdentity, BackupRepository, BackupTrust, MANIFEST_FORMAT, SnapshotFileKind,
+    decrypt_reader,
 };
+use forest_core::backup_location::BackupId;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
-use forest_core::health::{HealthReport, HealthStatus};
+use forest_core::health::HealthReport;
+use forest_core::keys::OperatorKey;
 use forest_core::node_info;
 use forest_core::node_key::NodeKey;
 use forest_core::output::{AgentEventsResponse, CheckStateOutput, LivenessResponse, ReadinessResponse};
 use forest_core::registry::Registry;
 use forest_core::rpc::{AnyAgentRequest, RpcMessage, ShareOverview, ShareRequest};
 use forest_core::signed_document::{
-    self, DocumentRejection, OperationOutcome, OperatorKey, SignedForestDocument, TrustedDocument,
-    ViewTokenAudience,
+    self, DocumentRejection, OperationOutcome, SignedForestDocument, TrustedDocument, ViewTokenAudience,
 };
 use forest_core::spec::{ForestSpec, MachineProviderKind};
 use forest_core::streams::StreamInventory;

@@ -66,9 +66,7 @@ fn take_literal(source: &mut &str) -> String {
 /// Replaces a placeholder or a format argument with a value that is valid in its place.
 fn sample_argument(word: &str) -> String {
     match word {
-        "KEY" | "{key}" => {
-            forest_core::signed_document::OperatorKey::generate().unwrap().public_key().to_string()
-        }
+        "KEY" | "{key}" => forest_core::keys::OperatorKey::generate().unwrap().public_key().to_string(),
         "ID" => "20261227-060000-123".to_owned(),
         "URL" => "https://example.com/binary".to_owned(),
         "HEX" => "0".repeat(64),

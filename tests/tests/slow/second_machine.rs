@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
 use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode};
 use forest_tests::command::RunningCommand;

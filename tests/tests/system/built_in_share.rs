@@ -3,7 +3,7 @@
 use std::fs;
 
 use forest_basics::yaml::raw;
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::ssh::{BUILT_IN_SHARE_DIR, SimulatedSshMachines};
 

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use forest_basics::http::TrustRoots;
 use forest_basics::reason::Reason;
-use forest_core::backup::{
-    BackupStorage as _, BucketAccess, S3Storage, WritableBackupStorage as _, WritableRepository,
-};
+use forest_core::backup::{BackupStorage as _, S3Storage, WritableBackupStorage as _, WritableRepository};
+use forest_core::backup_location::BucketAccess;
 use forest_tests::s3_server::{BACKUP_URL, Direction, ROOT_KEY, S3Implementation, S3Server};
 
 use crate::common::s3::recover_from_total_loss;

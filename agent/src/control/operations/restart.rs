@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_basics::fault::Fault;
-use forest_basics::reason::Reason;
-use forest_core::health::{HealthCheckName, HealthReport, HealthStatus, NimsforestRole};
+use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::rpc::RestartOptions;
 use forest_core::streams::DataSafetyPlan;
 use tokio::time::Instant;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use forest_core::health::{HealthReport, HealthStatus};
+use forest_basics::reason::HealthStatus;
+use forest_core::health::HealthReport;
 use tokio::time::Instant;
 
 use super::ControlOperation;

@@ -7,9 +7,11 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::backup::{
-    BackedUpStream, BackupId, BackupManifest, BackupRecipient, BackupSummary, BackupTrust, FileDigest,
-    MANIFEST_FORMAT, OmittedStream, PendingBackup, READ_BACK_TURNS, ReadBack, map_concurrently,
+    BackedUpStream, BackupManifest, BackupSummary, BackupTrust, FileDigest, MANIFEST_FORMAT, OmittedStream,
+    PendingBackup, READ_BACK_TURNS, ReadBack, map_concurrently,
 };
+use forest_core::backup_location::BackupId;
+use forest_core::keys::BackupRecipient;
 use forest_core::node_key::NodeKey;
 use forest_core::signed_document::TrustedDocument;
 use forest_jetstream::client::{AccountLogins, NatsClient};

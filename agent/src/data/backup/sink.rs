@@ -7,9 +7,11 @@ use std::thread::{self, JoinHandle};
 use forest_basics::fault::Fault;
 use forest_basics::id::ForestId;
 use forest_core::backup::{
-    BackedUpStream, BackupId, BackupIdentity, BackupRecipient, DigestingWriter, EncryptingWriter, FileDigest,
-    SnapshotFileKind, SplitArchive, StoredRange, encrypt_writer, snapshot_file_path,
+    BackedUpStream, BackupIdentity, DigestingWriter, EncryptingWriter, FileDigest, SnapshotFileKind,
+    SplitArchive, StoredRange, encrypt_writer, snapshot_file_path,
 };
+use forest_core::backup_location::BackupId;
+use forest_core::keys::BackupRecipient;
 use forest_jetstream::snapshot::{CapturedRanges, SnapshotSink, StreamBackupRecord};
 
 use super::pipeline::BackgroundWriter;

@@ -8,9 +8,8 @@ use std::time::Duration;
 use forest_basics::error::ReportedError;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::backup::{
-    BackupDirectory, BackupSummary, BackupTrust, BucketAccess, LatestBackups, WritableRepository,
-};
+use forest_core::backup::{BackupDirectory, BackupSummary, BackupTrust, LatestBackups, WritableRepository};
+use forest_core::backup_location::BucketAccess;
 use forest_core::output::NodeBackupOutput;
 use forest_core::signed_document::AcknowledgedLoss;
 use jiff::Timestamp;

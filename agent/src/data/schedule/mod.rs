@@ -16,7 +16,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_basics::reason::HealthStatus;
+use forest_core::health::HealthCheckName;
 use forest_core::signed_document::ClosedPorts;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;

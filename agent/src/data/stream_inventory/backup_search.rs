@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::backup::{BackupId, BackupTrust};
+use forest_core::backup::BackupTrust;
+use forest_core::backup_location::BackupId;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::StreamInventoryGatherer;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_basics::reason::Reason;
-use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::health::HealthCheckName;
 use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::declared::DeclarationDrift;
 use forest_core::streams::{

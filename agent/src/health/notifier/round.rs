@@ -187,7 +187,7 @@ fn lacks_names(problem: &StreamProblem) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::health::HealthStatus;
+    use forest_basics::reason::HealthStatus;
     use forest_core::streams::RemedyFacts;
 
     use super::*;

@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
+use forest_core::nats_names::NODE_TAG_PREFIX;
 use forest_core::streams::{
-    CopyProgress, InventoryCompleteness, InventoryStream, NODE_TAG_PREFIX, StreamInventory, format_name_list,
+    CopyProgress, InventoryCompleteness, InventoryStream, StreamInventory, format_name_list,
 };
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};

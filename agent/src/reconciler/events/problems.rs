@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use forest_basics::engine_exit::LastEngineExit;
-use forest_basics::reason::Reason;
-use forest_core::health::{HealthCheckName, HealthStatus, ReconcileStepName};
+use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::health::{HealthCheckName, ReconcileStepName};
 use forest_core::output::{EventStatus, EventSubject};
 use forest_host::supervisor::ChildProcessStatus;
 

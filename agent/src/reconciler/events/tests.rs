@@ -5,8 +5,8 @@ use std::time::Duration;
 use HealthCheckName::{EngineProcess, NatsJetstream, NatsServer, PeersReachable, RegistryEntry};
 use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::fault::Fault;
+use forest_basics::reason::HealthStatus;
 use forest_core::cluster_record::NodeLeaveStage;
-use forest_core::health::HealthStatus;
 use forest_host::supervisor::ChildProcessPhase;
 
 use super::*;

@@ -18,10 +18,10 @@ use std::path::Path;
 
 use forest_basics::binary::Sha256;
 use forest_core::account::SYSTEM_ACCOUNT;
+use forest_core::nats_names::NODE_TAG_PREFIX;
 use forest_core::node_key::NodeKey;
 use forest_core::server_config::{ResolvedServerOptions, render_entry};
 use forest_core::signed_document::ExternalClientSettings;
-use forest_core::streams::NODE_TAG_PREFIX;
 use forest_jetstream::api::node_tag;
 use serde_json::{Map, Value};
 

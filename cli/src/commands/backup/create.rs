@@ -9,9 +9,9 @@ use forest_basics::error::ReportedError;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::size::format_bytes;
 use forest_core::backup::{
-    BUCKET_SCHEME, BackupDirectory, BackupId, BackupManifest, BackupSummary, BackupTrust, PendingBackup,
-    ReadBack, WritableRepository,
+    BackupDirectory, BackupManifest, BackupSummary, BackupTrust, PendingBackup, ReadBack, WritableRepository,
 };
+use forest_core::backup_location::{BUCKET_SCHEME, BackupId};
 use forest_core::rpc::{BackUp, BackUpToCaller};
 use jiff::Timestamp;
 use schemars::JsonSchema;

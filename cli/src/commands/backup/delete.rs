@@ -2,7 +2,8 @@
 
 use clap::Args;
 use forest_basics::reason::Reason;
-use forest_core::backup::{BackupId, BackupRepository, BackupTrust, PendingBackup};
+use forest_core::backup::{BackupRepository, BackupTrust, PendingBackup};
+use forest_core::backup_location::BackupId;
 use forest_core::signed_document::{AcknowledgedLoss, ForestDocument};
 use jiff::Timestamp;
 

@@ -9,8 +9,10 @@ use std::rc::Rc;
 
 use clap::Args;
 use forest_basics::reason::Reason;
-use forest_core::backup::{BackupId, BackupSummary};
-use forest_core::signed_document::{ClosedPorts, ForestDocument, OperatorPublicKey};
+use forest_core::backup::BackupSummary;
+use forest_core::backup_location::BackupId;
+use forest_core::keys::OperatorPublicKey;
+use forest_core::signed_document::{ClosedPorts, ForestDocument};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::restore::{PlannedStreamRestore, RestoreReport};
 use forest_core::streams::{format_name_list, is_mqtt_stream};

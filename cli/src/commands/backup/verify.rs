@@ -12,8 +12,9 @@ use forest_basics::reason::Reason;
 use forest_core::backup::{
     BackedUpDocument, BackedUpStream, BackupRepository, BackupSummary, SnapshotFileKind,
 };
+use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};
-use forest_core::signed_document::{DocumentRejection, OperatorPublicKey};
+use forest_core::signed_document::DocumentRejection;
 use forest_core::streams::format_name_list;
 use forest_core::streams::restore::SnapshotVerification;
 use schemars::JsonSchema;

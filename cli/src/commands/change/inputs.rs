@@ -8,7 +8,7 @@ use forest_basics::binary_location::BinaryLocation;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
-use forest_core::backup::BucketCredentials;
+use forest_core::backup_location::BucketCredentials;
 use forest_core::engine_files::EngineFiles;
 use forest_core::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::nats_names::NatsUserName;

@@ -1,10 +1,11 @@
 //! Checks the remedies against the command line and the planner, for generated states of a forest.
 
 use clap::Parser as _;
+use forest_basics::reason::HealthStatus;
 use forest_basics::testing::sampling;
 use forest_core::diagnosis::RemedyCommand;
 use forest_core::health::HealthCheckName::{EngineProcess, NatsJetstream, RegistryEntry, ShareMounted};
-use forest_core::health::{HealthStatus, JetStreamUsageReport};
+use forest_core::health::JetStreamUsageReport;
 use forest_core::signed_document::MemberState;
 use proptest::prelude::*;
 use proptest::sample::select;

@@ -1,10 +1,10 @@
 //! The diagnosis of known faults, and its text.
 
+use forest_basics::reason::HealthStatus::{self, Fail, Warn};
 use forest_core::diagnosis::{LostQuorum, NodeLiveness, describe_fault};
 use forest_core::health::HealthCheckName::{
     self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted,
 };
-use forest_core::health::HealthStatus::{self, Fail, Warn};
 use forest_core::health::{GateState, NimsforestRole};
 use forest_core::nats_monitor::Varz;
 use forest_core::streams::{InventoryCompleteness, RemedyFacts, StreamProblem};

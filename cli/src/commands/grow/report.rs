@@ -3,7 +3,8 @@
 use forest_basics::binary::EngineKind;
 use forest_basics::error::ReportedError;
 use forest_basics::id::NodeId;
-use forest_core::health::{HealthStatus, NimsforestRole};
+use forest_basics::reason::HealthStatus;
+use forest_core::health::NimsforestRole;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;

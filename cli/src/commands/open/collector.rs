@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::id::{ForestId, NodeId};
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::storage_box::login_retry_delay;
 use forest_basics::wait::Poller;
-use forest_core::backup::{BackupAuthor, BackupId, BackupSummary, DataListings};
-use forest_core::health::HealthStatus;
+use forest_core::backup::{BackupAuthor, BackupSummary, DataListings};
+use forest_core::backup_location::BackupId;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput};
 use forest_core::rpc::ListClients;
 use forest_core::signed_document::ForestDocument;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use forest_basics::http::{ProxyPolicy, TrustRoots, client_builder};
-use forest_basics::reason::Reason;
-use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::health::HealthCheckName;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput, ConnectedClient, EventStatus, EventSubject};
 use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::streams::{InventoryStream, StreamInventory};

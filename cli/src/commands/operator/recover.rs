@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use forest_basics::binary::Sha256;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
+use forest_core::keys::OperatorKey;
 use forest_core::node_key::NodePublicKey;
 use forest_core::rpc::{ExportSecrets, ShowKey};
-use forest_core::signed_document::{ForestDocument, OperatorKey, TrustedDocument};
+use forest_core::signed_document::{ForestDocument, TrustedDocument};
 use forest_core::spec::AuthorizedKey;
 use futures::future::join_all;
 

@@ -1,7 +1,8 @@
 //! The JSON output of `status`.
 
+use forest_basics::reason::HealthStatus;
 use forest_core::diagnosis::{Diagnosis, ForestState, NodeState, Problem, describe_operation};
-use forest_core::health::{HealthReport, HealthStatus};
+use forest_core::health::HealthReport;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::StreamHealthReport;
 use schemars::JsonSchema;

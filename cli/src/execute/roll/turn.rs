@@ -4,11 +4,9 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::wait::Poller;
-use forest_core::health::{
-    GateState, HealthCheckName, HealthReport, HealthStatus, ReportedHealthCheckResult,
-};
+use forest_core::health::{GateState, HealthCheckName, HealthReport, ReportedHealthCheckResult};
 use forest_core::rpc;
 use forest_core::server_config::ServerConfigState;
 use tokio::time::Instant;

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use forest_basics::reason::Reason;
 use forest_core::backup::{
-    BackupAuthor, BackupCatalog, BackupId, BackupOutline, BackupRepository, BackupSummary, BackupTrust,
-    VerifiedBackup,
+    BackupAuthor, BackupCatalog, BackupOutline, BackupRepository, BackupSummary, BackupTrust, VerifiedBackup,
 };
+use forest_core::backup_location::BackupId;
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::{format_count, format_name_list};

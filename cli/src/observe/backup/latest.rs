@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::backup::{
-    BackupAuthor, BackupCatalog, BackupId, BackupOutline, BackupRepository, BackupSummary, BackupTrust,
-    RejectedBackup,
+    BackupAuthor, BackupCatalog, BackupOutline, BackupRepository, BackupSummary, BackupTrust, RejectedBackup,
 };
-use forest_core::signed_document::OperatorPublicKey;
+use forest_core::backup_location::BackupId;
+use forest_core::keys::OperatorPublicKey;
 use forest_core::streams::format_name_list;
 use jiff::Timestamp;
 

@@ -6,10 +6,8 @@ use std::sync::Arc;
 use forest_basics::fault::Fault;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
-use forest_core::backup::{
-    BUCKET_SCHEME, BackupDirectory, BackupId, BackupRepository, BackupStorage, BucketAccess,
-    BucketCredentials, BucketUrl,
-};
+use forest_core::backup::{BackupDirectory, BackupRepository, BackupStorage};
+use forest_core::backup_location::{BUCKET_SCHEME, BackupId, BucketAccess, BucketCredentials, BucketUrl};
 
 use super::{BackupForestArg, LATEST};
 use crate::error::CliError;

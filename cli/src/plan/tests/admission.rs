@@ -1,6 +1,7 @@
 //! Changes to the members' keys.
 
-use forest_core::signed_document::{OperatorKey, SignedDocumentVersion};
+use forest_core::keys::OperatorKey;
+use forest_core::signed_document::SignedDocumentVersion;
 
 use super::model::{ModelForest, new_key, node};
 use crate::plan::{self, Operation, Target};

@@ -7,7 +7,8 @@ use std::{fs, io};
 use forest_basics::binary::Sha256;
 use forest_basics::id::ForestId;
 use forest_core::backup::BackupTrust;
-use forest_core::signed_document::{ForestDocument, OperatorPublicKey};
+use forest_core::keys::OperatorPublicKey;
+use forest_core::signed_document::ForestDocument;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

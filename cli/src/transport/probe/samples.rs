@@ -1,10 +1,10 @@
 //! Probe results of healthy and failing nodes, for tests.
 
 use forest_basics::id::NodeId;
+use forest_basics::reason::HealthStatus::{self, Fail, Warn};
 use forest_basics::reason::Reason;
 use forest_core::health::HealthCheckName::{self, EngineProcess, NatsJetstream, NatsServer};
 use forest_core::health::HealthReport;
-use forest_core::health::HealthStatus::{self, Fail, Warn};
 use forest_core::nats_monitor::Varz;
 use serde_json::json;
 

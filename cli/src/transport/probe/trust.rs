@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::signed_document::{ForestDocument, OperatorKey, ViewTokenAudience};
+use forest_core::keys::OperatorKey;
+use forest_core::signed_document::{ForestDocument, ViewTokenAudience};
 use jiff::Timestamp;
 
 use crate::error::CliError;

@@ -8,10 +8,12 @@ use std::convert::Infallible;
 use forest_basics::fault::Fault;
 
 use super::{
-    BackedUpDocument, BackupAuthor, BackupId, BackupManifest, BackupRepository, BackupStorage, BackupSummary,
+    BackedUpDocument, BackupAuthor, BackupManifest, BackupRepository, BackupStorage, BackupSummary,
     BackupTrust, map_concurrently,
 };
-use crate::signed_document::{DocumentRejection, OperatorPublicKey};
+use crate::backup_location::BackupId;
+use crate::keys::OperatorPublicKey;
+use crate::signed_document::DocumentRejection;
 
 /// The backups of a repository at one moment.
 #[derive(Debug, Default)]

@@ -23,37 +23,16 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{BackedUpStream, BackupId, MessageRange, StoredRange};
-use crate::seal::{self, UnsealingKey};
-use crate::signed_document::{OperatorKey, OperatorPublicKey};
+use super::{BackedUpStream, MessageRange, StoredRange};
+use crate::backup_location::BackupId;
+use crate::keys::{BackupRecipient, OperatorKey};
+use crate::seal::UnsealingKey;
 
 /// Maximum size of a snapshot's key together with the text that binds it to the snapshot.
 const MAX_BOUND_KEY_BYTES: usize = 4096;
 
 /// A writer that encrypts. Its `finish` method must be called, or the file is unreadable.
 pub type EncryptingWriter<W> = age::stream::StreamWriter<W>;
-
-/// A public key to which backups are encrypted, written as `age1…`.
-#[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
-#[displaydoc("{0}")]
-pub struct BackupRecipient(x25519::Recipient);
-
-impl BackupRecipient {
-    pub(crate) fn of_operator(key: &OperatorPublicKey) -> Result<Self, Fault> {
-        let recipient = key.to_bytes().and_then(seal::recipient_of).map(Self);
-        recipient.ok_or_else(|| key_error(format!("operator key {key} is not a valid Ed25519 key")))
-    }
-}
-
-impl FromStr for BackupRecipient {
-    type Err = Fault;
-
-    fn from_str(text: &str) -> Result<Self, Fault> {
-        text.parse()
-            .map(Self)
-            .map_err(|_| key_error("not a public X25519 key of age, which starts with age1"))
-    }
-}
 
 /// A private key that decrypts backups, written as `AGE-SECRET-KEY-1…`. `Debug` shows only the public key.
 #[derive(Clone)]

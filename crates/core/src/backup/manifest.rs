@@ -5,80 +5,28 @@
 
 use std::fmt;
 use std::io::{self, Write};
-use std::str::FromStr;
 
 use forest_basics::binary::{Sha256, Sha256Hasher};
 use forest_basics::fault::Fault;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
-use forest_basics::serde_as_text;
 use forest_basics::time::Rfc3339Schema;
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{SplitArchive, StoredRange};
+use crate::backup_location::BackupId;
 use crate::signed_document::StatementSignature;
 use crate::streams::format_name_list;
 
 /// The version of the repository's layout and of the manifest. The signature covers the fields in their order, so any
 /// change to them needs a new version.
 pub const MANIFEST_FORMAT: u32 = 2;
-/// The directory of everything but the manifests, relative to the repository.
-pub(super) const DATA_DIR: &str = "data";
 /// Tolerated difference between the clocks of two machines.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(5);
 /// Maximum number of characters of a stream's name in the names of its files.
 const MAX_FILE_NAME_CHARS: usize = 64;
-
-/// Identifies a backup by the time of its start in UTC, down to the millisecond, such as `20261227-071728-123`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, JsonSchema, displaydoc::Display)]
-#[displaydoc("{0}")]
-pub struct BackupId(String);
-
-impl BackupId {
-    /// Returns the id of a backup that starts at `time`. Ids sort in the order of their times.
-    #[must_use]
-    pub fn at(time: Timestamp) -> Self {
-        Self(format!("{}-{:03}", time.strftime("%Y%m%d-%H%M%S"), time.subsec_millisecond()))
-    }
-
-    /// Returns the path of the backup's manifest, relative to the repository.
-    #[must_use]
-    pub fn manifest_path(&self) -> String {
-        format!("{self}.json")
-    }
-
-    /// Returns the path of the backup's copy of the signed document, relative to the repository.
-    #[must_use]
-    pub fn document_path(&self) -> String {
-        format!("{}/document.json", self.data_dir())
-    }
-
-    pub(super) fn marker_path(&self) -> String {
-        format!("{self}.running")
-    }
-
-    pub(super) fn data_dir(&self) -> String {
-        format!("{DATA_DIR}/{self}")
-    }
-}
-
-impl FromStr for BackupId {
-    type Err = Fault;
-
-    fn from_str(text: &str) -> Result<Self, Fault> {
-        let is_valid = text.split('-').map(str::len).eq([8, 6, 3])
-            && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
-        if !is_valid {
-            let message = format!("`{}` is not the id of a backup", text.escape_default());
-            return Err(Fault::new(Reason::BackupUnknown, message));
-        }
-        Ok(Self(text.to_owned()))
-    }
-}
-
-serde_as_text! { BackupId }
 
 /// Everything that a backup consists of.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,7 +11,6 @@
 //! parts, links are not followed, and a manifest counts only with a node's signature. All I/O here blocks. The agent
 //! produces and consumes the contents of snapshots.
 
-mod bucket;
 mod catalog;
 mod directory;
 mod encryption;
@@ -28,12 +27,11 @@ mod storage;
 mod tests;
 mod trust;
 
-pub use bucket::{BUCKET_SCHEME, BucketAccess, BucketCredentials, BucketUrl};
 pub use catalog::{BackupCatalog, BackupOutline, RejectedBackup, StreamOutline, UnknownBackupSigner};
 pub use directory::BackupDirectory;
-pub use encryption::{BackupIdentity, BackupRecipient, EncryptingWriter, decrypt_reader, encrypt_writer};
+pub use encryption::{BackupIdentity, EncryptingWriter, decrypt_reader, encrypt_writer};
 pub use manifest::{
-    BackedUpStream, BackupId, BackupManifest, BackupSummary, DigestingWriter, FileDigest, MANIFEST_FORMAT,
+    BackedUpStream, BackupManifest, BackupSummary, DigestingWriter, FileDigest, MANIFEST_FORMAT,
     OmittedStream, SnapshotFileKind, snapshot_file_path,
 };
 pub use pending::{PendingBackup, READ_BACK_TURNS, ReadBack, StoragePermissions};

@@ -27,9 +27,10 @@ use serde::{Deserialize, Serialize};
 
 use super::repository::MAX_MANIFEST_BYTES;
 use super::{
-    BackedUpStream, BackupAuthor, BackupId, BackupManifest, BackupTrust, FileDigest, StoredFileInfo,
+    BackedUpStream, BackupAuthor, BackupManifest, BackupTrust, FileDigest, StoredFileInfo,
     WritableRepository, map_concurrently,
 };
+use crate::backup_location::BackupId;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without a heartbeat after which a backup counts as abandoned.

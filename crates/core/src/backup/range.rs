@@ -10,7 +10,8 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupId, FileDigest, SnapshotFileKind, snapshot_file_path};
+use super::{FileDigest, SnapshotFileKind, snapshot_file_path};
+use crate::backup_location::BackupId;
 
 /// The files that follow the start of a split archive.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

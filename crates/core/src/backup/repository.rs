@@ -13,9 +13,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::{
-    BackedUpStream, BackupId, BackupManifest, BackupStorage, FileDigest, MANIFEST_FORMAT, SHARE_BACKUP_DIR,
+    BackedUpStream, BackupManifest, BackupStorage, FileDigest, MANIFEST_FORMAT, SHARE_BACKUP_DIR,
     WritableBackupStorage, map_concurrently,
 };
+use crate::backup_location::BackupId;
 
 /// Maximum size of a manifest, which is enough for about 20,000 streams and ranges.
 pub(super) const MAX_MANIFEST_BYTES: u64 = 32 << 20;

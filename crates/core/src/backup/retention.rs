@@ -6,10 +6,8 @@ use std::io;
 
 use forest_basics::fault::Fault;
 
-use super::manifest::DATA_DIR;
-use super::{
-    BackupAuthor, BackupId, BackupRepository, BackupStorage, BackupSummary, BackupTrust, map_concurrently,
-};
+use super::{BackupAuthor, BackupRepository, BackupStorage, BackupSummary, BackupTrust, map_concurrently};
+use crate::backup_location::{BackupId, DATA_DIR};
 use crate::signed_document::ForestDocument;
 
 /// Returns the scheduled backups of `instance` that are neither among its newest `keep` nor among its newest `keep` good

@@ -29,7 +29,8 @@ use reqwest::header::CONTENT_RANGE;
 use tokio::runtime::{Handle, Runtime};
 use url::Url;
 
-use super::{BackupStorage, BucketAccess, BucketUrl, RangeReader, StoredFileInfo, WritableBackupStorage};
+use super::{BackupStorage, RangeReader, StoredFileInfo, WritableBackupStorage};
+use crate::backup_location::{BucketAccess, BucketUrl};
 
 const DEFAULT_REGION: &str = "us-east-1";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

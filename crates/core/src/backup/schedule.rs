@@ -8,9 +8,10 @@ use forest_basics::fault::Fault;
 use jiff::Timestamp;
 
 use super::{
-    BackupAuthor, BackupCatalog, BackupId, BackupOutline, BackupRepository, BackupStorage, BackupSummary,
-    BackupTrust, VerifiedBackup,
+    BackupAuthor, BackupCatalog, BackupOutline, BackupRepository, BackupStorage, BackupSummary, BackupTrust,
+    VerifiedBackup,
 };
+use crate::backup_location::BackupId;
 
 /// Delay before the first retry after a backup that lacks streams.
 const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);

@@ -13,9 +13,11 @@ use proptest::prelude::*;
 
 use super::retention::expired_backups;
 use super::*;
+use crate::backup_location::BackupId;
 use crate::ca::RootCa;
+use crate::keys::OperatorKey;
 use crate::node_key::NodeKey;
-use crate::signed_document::{ForestDocument, OperatorKey};
+use crate::signed_document::ForestDocument;
 
 static OPERATOR: LazyLock<OperatorKey> = LazyLock::new(|| OperatorKey::generate().unwrap());
 static NODE_KEYS: LazyLock<[NodeKey; 2]> = LazyLock::new(|| [(); 2].map(|()| NodeKey::generate().unwrap()));

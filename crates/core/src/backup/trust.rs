@@ -16,11 +16,13 @@ use forest_basics::reason::Reason;
 use forest_shared_file::{MAX_SHARED_FILE_BYTES, SharedFile as _};
 use serde_json::{Value, json};
 
-use super::{BackupId, BackupManifest, BackupRepository, BackupStorage, DigestingWriter};
+use super::{BackupManifest, BackupRepository, BackupStorage, DigestingWriter};
+use crate::backup_location::BackupId;
+use crate::keys::OperatorPublicKey;
 use crate::node_key::NodeKey;
 use crate::signed_document::{
-    DocumentRejection, ForestDocument, OperatorPins, OperatorPublicKey, SignedForestDocument,
-    StatementAuthor, StatementKey, StatementKind, TrustedDocument,
+    DocumentRejection, ForestDocument, OperatorPins, SignedForestDocument, StatementAuthor, StatementKey,
+    StatementKind, TrustedDocument,
 };
 
 /// The verdict on a backup's copy of the signed document.

@@ -1,11 +1,10 @@
 //! Separates causes from consequences. When a node dies, every other node and every stream reports something, and all of
 //! that is one problem.
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 
 use super::problem::add_names;
 use super::{ForestState, Problem, ProblemSubject};
-use crate::health::HealthStatus;
 use crate::streams::StreamProblem;
 
 /// The reasons that a node reports about a peer that it has lost. If that peer works, this is the cause of the rest.

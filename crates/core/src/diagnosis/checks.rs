@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 
 use super::nodes::describe_outage;
@@ -11,7 +11,7 @@ use crate::health::HealthCheckName::{
     self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, PeersReachable, RegistryEntry,
     ShareMounted,
 };
-use crate::health::{AgentStep, GateState, HealthReport, HealthStatus, ReconcileStepName};
+use crate::health::{AgentStep, GateState, HealthReport, ReconcileStepName};
 use crate::suggested_command::for_node;
 
 /// A check that does not pass, and that no other check of its node explains.

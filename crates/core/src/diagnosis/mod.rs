@@ -34,10 +34,10 @@ pub use quorum::LostQuorum;
 pub use remedy::{Remedy, RemedyAction, RemedyCommand};
 pub use state::{ForestState, MachineState, NodeObservation, NodeState};
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 
-use crate::health::{HealthCheckName, HealthReport, HealthStatus};
+use crate::health::{HealthCheckName, HealthReport};
 use crate::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem, format_count};
 
 /// Time that the forest may need to show the outcome of a recent event. It covers an election, and the grace period of a

@@ -1,6 +1,6 @@
 //! One cause of trouble, with its effect, its symptoms and its remedy.
 
-use forest_basics::reason::{Reason, ReceivedReasonCode};
+use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
 use forest_basics::sanitize;
 use forest_basics::time::Rfc3339Schema;
 use jiff::Timestamp;
@@ -8,7 +8,6 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Remedy;
-use crate::health::HealthStatus;
 use crate::node_hosts::NodeHosts;
 use crate::streams::{StreamProblem, format_name_list};
 

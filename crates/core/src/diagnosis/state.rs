@@ -1,10 +1,10 @@
 //! The input of the diagnosis: what a forest should be, and what was observed of it.
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use jiff::Timestamp;
 
 use super::{LostQuorum, NodeLiveness, Problem, Remedy, RemedyAction};
-use crate::health::{HealthCheckName, HealthReport, HealthStatus, PeerConnectivityReport};
+use crate::health::{HealthCheckName, HealthReport, PeerConnectivityReport};
 use crate::meta_voters::{MetaVoters, Voter, VoterState};
 use crate::node_hosts::NodeHosts;
 use crate::signed_document::{ForestDocument, Member, MemberState};

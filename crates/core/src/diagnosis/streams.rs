@@ -1,10 +1,10 @@
 //! The description, the effect and the remedy of each problem of streams, consumers, accounts and stores.
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 
 use super::{Remedy, RemedyAction};
 use crate::account::unqualified;
-use crate::health::{HealthReport, HealthStatus};
+use crate::health::HealthReport;
 use crate::streams::counts::{INGRESS_MAX_CONNECTIONS, MAX_CONNECTIONS, MAX_CONSUMERS, MAX_MSGS};
 use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count, is_mqtt_stream};
 use crate::suggested_command::{adapt_to_account, fill_placeholder};

@@ -4,13 +4,13 @@ use std::fmt;
 use std::net::IpAddr;
 
 use forest_basics::id::{ForestId, NodeId};
-use forest_basics::reason::ReceivedReasonCode;
+use forest_basics::reason::{HealthStatus, ReceivedReasonCode};
 use forest_basics::time::Rfc3339Schema;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::health::{AgentStep, HealthCheckName, HealthReport, HealthStatus, ReconcileStepName};
+use crate::health::{AgentStep, HealthCheckName, HealthReport, ReconcileStepName};
 
 /// The result of a liveness or readiness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -9,7 +9,8 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::{self, Secret};
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{BackedUpStream, BackupId, BackupIdentity, BucketAccess};
+use crate::backup::{BackedUpStream, BackupIdentity};
+use crate::backup_location::{BackupId, BucketAccess};
 use crate::server_config::ServerConfig;
 use crate::signed_document::{OperatorPins, SignedForestDocument};
 use crate::spec::ForestSpec;

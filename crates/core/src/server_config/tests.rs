@@ -2,7 +2,8 @@ use forest_basics::id::NodeId;
 
 use super::*;
 use crate::ca::RootCa;
-use crate::signed_document::{ForestDocument, OperatorKey};
+use crate::keys::OperatorKey;
+use crate::signed_document::ForestDocument;
 use crate::spec::ForestSpec;
 
 /// Returns the configuration of a `server` section in which every secret has the value `secret`.

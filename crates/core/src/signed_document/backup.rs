@@ -4,7 +4,8 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
 use super::ForestDocument;
-use crate::backup::{BackupRecipient, BucketAccess};
+use crate::backup_location::BucketAccess;
+use crate::keys::BackupRecipient;
 
 impl ForestDocument {
     /// Returns the bucket of `backup.to`, or `None` if backups go to the share.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ForestDocument;
-use crate::backup::BackupId;
+use crate::backup_location::BackupId;
 
 /// Number of finished records that the document keeps for `morpheus events`.
 const MAX_FINISHED_RECORDS: usize = 20;

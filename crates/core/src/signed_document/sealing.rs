@@ -15,10 +15,9 @@ use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{
-    ForestDocument, OperatorKey, OperatorPublicKey, ServerConfigRollout, TrustedDocument, canonical_json,
-};
+use super::{ForestDocument, ServerConfigRollout, TrustedDocument, canonical_json};
 use crate::engine_files::EngineFiles;
+use crate::keys::{OperatorKey, OperatorPublicKey};
 use crate::node_key::NodePublicKey;
 use crate::seal::{self, UnsealingKey};
 use crate::spec::{NotifySpec, ServerOptions};

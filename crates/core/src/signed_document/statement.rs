@@ -14,7 +14,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::{ForestDocument, OperatorKey, canonical_json};
+use super::{ForestDocument, canonical_json};
+use crate::keys::OperatorKey;
 use crate::node_key::NodeKey;
 
 /// Precedes the signed bytes, so that the signature is valid for no other purpose.

@@ -1,6 +1,7 @@
 use jiff::Timestamp;
 
 use super::*;
+use crate::keys::InvalidOperatorKey;
 use crate::node_key::NodeKey;
 
 fn grove() -> ForestId {

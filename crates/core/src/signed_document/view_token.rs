@@ -7,7 +7,7 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::Secret;
 use jiff::Timestamp;
 
-use super::{OperatorKey, OperatorPublicKey};
+use crate::keys::{OperatorKey, OperatorPublicKey};
 
 /// Precedes the signed bytes, so that the signature is valid for no other purpose.
 const SIGNATURE_CONTEXT: &str = "forest view token 1";

@@ -9,7 +9,8 @@ use url::Url;
 
 use super::server::{check_secret_reference, secret_name};
 use super::{Interval, is_default};
-use crate::backup::{BackupRecipient, BucketUrl};
+use crate::backup_location::BucketUrl;
+use crate::keys::BackupRecipient;
 
 const BUCKET_KEYS: [&str; 5] = ["to", "endpoint", "region", "access_key_id", "secret_access_key"];
 const DEFAULT_KEEP: usize = 14;

@@ -49,7 +49,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::jetstream_config::JetStreamSection;
-use crate::signed_document::OperatorPublicKey;
+use crate::keys::OperatorPublicKey;
 use crate::spec::account_name::AccountName;
 
 pub use accounts::{AccountSpec, DeclaredStream, account_key};
@@ -69,6 +69,7 @@ pub use networks::ANY_NETWORK;
 pub use ports::{EPHEMERAL_PORTS, NimsforestHttpPorts, NimsforestPortConflict, PortSpec};
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
 pub use ssh_key::AuthorizedKey;
+pub(crate) use streams::STUCK_AFTER_KEY;
 pub use streams::{
     BucketName, CONSUMER_FIELDS, IMPLIED_FLAGS, SUBJECTS_FIELD, StreamKind, StreamName, StreamSpec,
     StreamSpecs,

@@ -21,7 +21,9 @@ use super::fields::FieldKind::{
 use super::fields::{Field, FieldValues, named_sections_schema, section_schema, to_schema};
 use super::{effects as rule, named_sections};
 use crate::spec::InvalidSpecValue;
-use crate::streams::backlog::STUCK_AFTER_KEY;
+
+/// The key in the metadata of a consumer or a work queue that holds its `stuck_after`.
+pub(crate) const STUCK_AFTER_KEY: &str = "forest.stuck_after";
 
 /// The prefixes of the streams that the servers and the agents create for themselves.
 const RESERVED_STREAM_PREFIXES: [&str; 2] = ["$MQTT_", "FOREST_AGENT"];

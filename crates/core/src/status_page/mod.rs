@@ -12,6 +12,7 @@ pub mod widgets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use forest_basics::reason::HealthStatus;
 use forest_basics::size::format_bytes;
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
@@ -19,7 +20,7 @@ use nodes::NodeRow;
 use widgets::{MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel};
 
 use crate::diagnosis::{Diagnosis, ForestState, Problem};
-use crate::health::{HealthReport, HealthStatus};
+use crate::health::HealthReport;
 use crate::output::AgentEventLogEntry;
 
 const STYLE: &str = include_str!("style.css");

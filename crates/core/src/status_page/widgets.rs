@@ -1,10 +1,10 @@
 //! The elements from which the sections of the status page are built.
 
+use forest_basics::reason::HealthStatus;
 use forest_basics::time::{format_duration, rfc3339};
 use jiff::Timestamp;
 use maud::{Markup, html};
 
-use crate::health::HealthStatus;
 use crate::output::EventStatus;
 
 /// The text in place of a value that is unknown.

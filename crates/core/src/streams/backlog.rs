@@ -25,10 +25,8 @@ use super::{
 };
 use crate::account::qualify_beside;
 use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, StreamDetail};
-use crate::spec::{ForestSpec, Interval};
+use crate::spec::{ForestSpec, Interval, STUCK_AFTER_KEY};
 
-/// The key in the metadata of a consumer or a work queue that holds its `stuck_after`.
-pub(crate) const STUCK_AFTER_KEY: &str = "forest.stuck_after";
 const DEFAULT_STUCK_AFTER: Duration = Duration::from_mins(10);
 /// The most time that counts between two inventories. After a longer gap, the forest itself may not have been running.
 const MAX_COUNTED_GAP: Duration = Duration::from_mins(1);

@@ -55,9 +55,6 @@ pub use problems::{
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker};
 pub use suspicion::ReplicaSuspicion;
 
-/// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
-pub const NODE_TAG_PREFIX: &str = "node:";
-
 /// Metadata key of a stream whose restore has not been verified yet. Its value identifies the attempt.
 pub const RESTORING_KEY: &str = "forest.restoring";
 

@@ -10,7 +10,7 @@ mod sightings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use forest_basics::reason::{Reason, ReceivedReasonCode};
+use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
 use forest_basics::time::round_to_seconds;
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -22,8 +22,7 @@ use super::{
     InventoryCompleteness, ReplicaState, ReplicationState, StreamInventory, StreamRollback,
     StreamServerResponses, StuckBacklog,
 };
-use crate::backup::BackupId;
-use crate::health::HealthStatus;
+use crate::backup_location::BackupId;
 use crate::nats_monitor::ConnectionUsage;
 use crate::spec::ForestSpec;
 

@@ -6,11 +6,12 @@ use forest_basics::binary::EngineKind;
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::ca::RootCa;
 use forest_core::cluster_record::{ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
+use forest_core::keys::OperatorKey;
 use forest_core::node_key::NodeKey;
 use forest_core::registry::{
     NodeRegistration, Registry, VerifiedRegistry, add_tombstone, register, remove_node,
 };
-use forest_core::signed_document::{ForestDocument, MemberState, OperatorKey, StatementKey};
+use forest_core::signed_document::{ForestDocument, MemberState, StatementKey};
 use forest_core::testing::unique_registration;
 use forest_shared_file::SharedFile;
 use jiff::Timestamp;

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::application_probe::{BUCKET_STREAM, REPLICATED_STREAM, RETAINED_STREAM, SINGLE_STREAM};
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::wait::{wait_for_value, wait_until};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_core::testing::ssh_key_of;
 use forest_tests::cloud::{OperatorMachineFixture, SimulatedCloud};
 use forest_tests::signed::read_document;

@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
 use async_nats::jetstream::consumer::pull;
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::application_probe::{REPLICATED_STREAM, RETAINED_STREAM, SINGLE_STREAM};
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry, retry};
 use forest_tests::command::RunningCommand;

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use forest_core::signed_document::{ForestDocument, OperationOutcome, OperatorKey};
+use forest_core::keys::OperatorKey;
+use forest_core::signed_document::{ForestDocument, OperationOutcome};
 use forest_tests::application_probe::{REPLICATED_STREAM, SINGLE_STREAM};
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
 use forest_tests::command::RunningCommand;

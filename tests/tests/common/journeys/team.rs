@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::net::TcpStream;
 
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::error::{advised_commands, next_step};

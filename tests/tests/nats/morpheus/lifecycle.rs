@@ -2,7 +2,8 @@
 
 use std::process::Output;
 
-use forest_core::signed_document::{ForestLifecycleStatus, OperatorKey};
+use forest_core::keys::OperatorKey;
+use forest_core::signed_document::ForestLifecycleStatus;
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
 use forest_tests::{command, signed};

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::command::run_with_timeout;
 use forest_tests::signed;
 use forest_tests::wait::wait_for_value;

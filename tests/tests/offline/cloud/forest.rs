@@ -5,8 +5,9 @@ use std::path::PathBuf;
 
 use forest_basics::id::ForestId;
 use forest_basics::testing::sampling;
+use forest_core::keys::OperatorKey;
 use forest_core::registry::Registry;
-use forest_core::signed_document::{Member, MemberState, Membership, OperatorKey};
+use forest_core::signed_document::{Member, MemberState, Membership};
 use forest_core::spec::MachineProviderKind;
 use morpheus::testing::hetzner::destroy_forest;
 use morpheus::testing::{

@@ -3,7 +3,7 @@
 use std::fs;
 
 use forest_core::backup::SnapshotFileKind;
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_core::suggested_command::find_commands;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::run_with_timeout;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use forest_core::backup::BackupIdentity;
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_shared_file::SharedFile as _;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::run_with_timeout;

@@ -5,7 +5,8 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forest_core::signed_document::{ForestDocument, OperatorKey};
+use forest_core::keys::OperatorKey;
+use forest_core::signed_document::ForestDocument;
 use forest_tests::client::{BlockingJetStreamTestClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::signed::{self, OPERATOR_KEY};

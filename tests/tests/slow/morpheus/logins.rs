@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 
 use async_nats::{Client, ConnectOptions, Event};
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::command::run_with_timeout;
 use forest_tests::error::next_step;
 use forest_tests::wait::wait_for_value;

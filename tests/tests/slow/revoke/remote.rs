@@ -1,6 +1,6 @@
 //! On remote machines, the provider ends the node's access to the share, or the operator does.
 
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::cloud::CloudServerSimulationMode;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::terminal::PtySession;

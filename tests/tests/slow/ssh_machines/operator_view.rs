@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::Ipv6Addr;
 
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::http;
 use forest_tests::ssh::SimulatedSshMachines;

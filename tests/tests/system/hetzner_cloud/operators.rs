@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{OperatorMachineFixture, SimulatedCloud};
 use forest_tests::{nats, signed};

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use forest_core::signed_document::OperatorKey;
+use forest_core::keys::OperatorKey;
 use forest_tests::nats;
 use forest_tests::s3_server::{BACKUP_URL, S3Implementation, S3Server};
 use serde_json::{Value, json};

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::health::{HealthCheckName, HealthStatus};
+use forest_basics::reason::HealthStatus;
+use forest_core::health::HealthCheckName;
 use forest_core::signed_document::SignedForestDocument;
 use futures::StreamExt as _;
 use tokio::sync::{Notify, watch};

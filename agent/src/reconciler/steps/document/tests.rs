@@ -1,7 +1,8 @@
 use forest_basics::testing::read_sample;
 use forest_core::ca::RootCa;
+use forest_core::keys::OperatorKey;
 use forest_core::rpc::{MoveShare, ShareCopies, ShareRequest};
-use forest_core::signed_document::{ForestDocument, OperatorKey, OperatorPins, ShareLocation};
+use forest_core::signed_document::{ForestDocument, OperatorPins, ShareLocation};
 use forest_shared_file::RegistryTimeouts;
 use forest_shared_file::remote::FileOperation;
 use jiff::Timestamp;

@@ -1,7 +1,8 @@
 //! A laptop meets the document of a signer that it does not know.
 
 use forest_basics::reason::Reason;
-use forest_core::signed_document::{ForestDocument, OperatorKey, TrustedDocument};
+use forest_core::keys::OperatorKey;
+use forest_core::signed_document::{ForestDocument, TrustedDocument};
 use serde_json::json;
 
 use super::majority::{assert_fails, set_variable};

@@ -5,9 +5,10 @@ use std::sync::atomic::Ordering;
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
+use forest_core::keys::OperatorKey;
 use forest_core::node_key::NodePublicKey;
 use forest_core::rpc::{ShareCopies, document_files};
-use forest_core::signed_document::{self, ForestDocument, OperatorKey, RECORD_DIR, TrustedDocument};
+use forest_core::signed_document::{self, ForestDocument, RECORD_DIR, TrustedDocument};
 use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 

@@ -4,10 +4,10 @@ use std::sync::{Arc, LazyLock};
 
 use forest_basics::binary::{EngineKind, Sha256};
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{
-    GateState, HealthCheckName, HealthReport, HealthStatus, IngressServerReport, JetStreamUsageReport,
-    NimsforestRole, NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
+    GateState, HealthCheckName, HealthReport, IngressServerReport, JetStreamUsageReport, NimsforestRole,
+    NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
 };
 use forest_core::node_key::NodeKey;
 use forest_core::output::SelfReportOutput;

@@ -30,7 +30,7 @@ impl OperatorPublicKey {
         Some(nkeys::from_public_key(&self.0).ok()?.1)
     }
 
-    pub(super) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub(crate) fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
         KeyPair::from_public_key(&self.0).is_ok_and(|key| key.verify(message, signature).is_ok())
     }
 }
@@ -79,7 +79,7 @@ impl OperatorKey {
         &self.public_key
     }
 
-    pub(super) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         KeyPair::from_seed(self.seed.expose()).and_then(|pair| pair.sign(message)).ok()
     }
 }

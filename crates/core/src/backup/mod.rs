@@ -14,6 +14,7 @@
 mod catalog;
 mod directory;
 mod encryption;
+mod file;
 mod manifest;
 mod pending;
 mod range;
@@ -30,10 +31,8 @@ mod trust;
 pub use catalog::{BackupCatalog, BackupOutline, RejectedBackup, StreamOutline, UnknownBackupSigner};
 pub use directory::BackupDirectory;
 pub use encryption::{BackupIdentity, EncryptingWriter, decrypt_reader, encrypt_writer};
-pub use manifest::{
-    BackedUpStream, BackupManifest, BackupSummary, DigestingWriter, FileDigest, MANIFEST_FORMAT,
-    OmittedStream, SnapshotFileKind, snapshot_file_path,
-};
+pub use file::{DigestingWriter, FileDigest, SnapshotFileKind, snapshot_file_path};
+pub use manifest::{BackedUpStream, BackupManifest, BackupSummary, MANIFEST_FORMAT, OmittedStream};
 pub use pending::{PendingBackup, READ_BACK_TURNS, ReadBack, StoragePermissions};
 pub use range::{MessageRange, SplitArchive, StoredRange};
 pub use repository::{BackupRepository, DataListings, WritableRepository};

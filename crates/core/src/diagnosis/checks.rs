@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 
-use super::nodes::describe_outage;
+use super::outage::describe_outage;
 use super::{ForestState, Problem, ProblemSubject, Remedy, Symptom};
 use crate::health::HealthCheckName::{
     self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, PeersReachable, RegistryEntry,

@@ -3,8 +3,37 @@
 //! A failed request proves nothing about the node: the cause may be a clock, a firewall or the observer's network. A node
 //! is therefore removed as dead, and its replacement is advised, only if its peers confirm that it is down.
 
-use super::NodeObservation;
 use crate::health::HealthReport;
+
+/// The result of asking one node for its health.
+#[derive(Debug, Clone, Copy)]
+pub enum NodeObservation<'a> {
+    /// The agent returned this report.
+    Reported(&'a HealthReport),
+    /// Something responds at the agent's address, but not with a report that could be authenticated and read.
+    Unverified,
+    /// The node's server responds, but its agent does not.
+    ServerOnly,
+    /// Nothing responds.
+    Silent,
+}
+
+impl<'a> From<Option<&'a HealthReport>> for NodeObservation<'a> {
+    fn from(report: Option<&'a HealthReport>) -> Self {
+        report.map_or(Self::Silent, Self::Reported)
+    }
+}
+
+impl<'a> NodeObservation<'a> {
+    /// Returns the report of the agent, if there is one.
+    #[must_use]
+    pub fn report(self) -> Option<&'a HealthReport> {
+        match self {
+            Self::Reported(report) => Some(report),
+            Self::Unverified | Self::ServerOnly | Self::Silent => None,
+        }
+    }
+}
 
 /// The strongest sign of life of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,8 +13,10 @@ mod causes;
 mod checks;
 mod feasibility;
 mod liveness;
+mod lost_quorum;
 mod nodes;
 mod operations;
+mod outage;
 mod problem;
 mod quorum;
 mod remedy;
@@ -27,18 +29,19 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 pub use checks::{describe_cause, describe_fault};
-pub use liveness::NodeLiveness;
+pub use liveness::{NodeLiveness, NodeObservation};
+pub use lost_quorum::LostQuorum;
 pub use operations::describe_operation;
 pub use problem::{Problem, ProblemSubject, Symptom};
-pub use quorum::LostQuorum;
 pub use remedy::{Remedy, RemedyAction, RemedyCommand};
-pub use state::{ForestState, MachineState, NodeObservation, NodeState};
+pub use state::{ForestState, MachineState, NodeState};
 
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 
+use self::outage::{ALL_STREAMS_AVAILABLE, reflects_outages, summarize_streams};
 use crate::health::{HealthCheckName, HealthReport};
-use crate::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem, format_count};
+use crate::streams::{StreamProblem, format_count};
 
 /// Time that the forest may need to show the outcome of a recent event. It covers an election, and the grace period of a
 /// consumer.
@@ -270,36 +273,10 @@ fn may_be_outdated(report: &HealthReport) -> bool {
         || report.checks.iter().into_iter().any(|(_, check)| check.has_reason(Reason::Stale))
 }
 
-/// An inventory that missed fewer nodes than are down was gathered before the latest failure.
-fn reflects_outages(state: &ForestState<'_>, health: &StreamHealthReport) -> bool {
-    let down = state.down_members().count() as u64;
-    health.completeness != InventoryCompleteness::Unknown && health.unread_nodes >= down
-}
-
 fn summarize_nodes(state: &ForestState<'_>) -> String {
     let is_verified = |node: &&NodeState<'_>| !matches!(node.observation, NodeObservation::Unverified);
     let verified = || state.nodes.iter().filter(is_verified);
     let up = verified().filter(|node| !state.is_down(node)).count();
     let certainty = if verified().count() == state.nodes.len() { "" } else { "known to be " };
     format!("{up} of {} {certainty}up", format_count(state.nodes.len() as u64, "node"))
-}
-
-const ALL_STREAMS_AVAILABLE: &str = "all streams available";
-
-/// The streams are called available only if an inventory that reflects the outages shows that.
-fn summarize_streams(state: &ForestState<'_>) -> String {
-    let Some(health) = state.streams.filter(|health| reflects_outages(state, health)) else {
-        return "stream availability unknown".to_owned();
-    };
-    if let Some(failure) = health.problems.iter().find(|problem| problem.status == HealthStatus::Fail) {
-        let mut failure = failure.clone();
-        failure.withhold_names();
-        return failure.describe();
-    }
-    // These counts have no grace period, so that a stream that has just failed is not called available.
-    match (health.streams_offline, health.streams_without_leader) {
-        (0, 0) => ALL_STREAMS_AVAILABLE.to_owned(),
-        (0, electing) => format!("{} without a known leader", format_count(electing, "stream")),
-        (offline, _) => format!("{} offline", format_count(offline, "stream")),
-    }
 }

@@ -6,14 +6,14 @@ use forest_basics::time::round_to_seconds;
 use jiff::SignedDuration;
 
 use super::operations::repair;
+use super::outage::{describe_outage, reflects_outages, unavailable_data};
 use super::{
-    ALL_STREAMS_AVAILABLE, ForestState, MachineState, NodeLiveness, NodeObservation, NodeState, Problem,
-    ProblemSubject, Remedy, RemedyAction, Symptom, quorum, reflects_outages, summarize_streams,
+    ForestState, MachineState, NodeLiveness, NodeObservation, NodeState, Problem, ProblemSubject, Remedy,
+    RemedyAction, Symptom, quorum,
 };
 use crate::health::NimsforestRole;
 use crate::signed_document::MemberState;
 use crate::spec::MachineProviderKind;
-use crate::streams::StreamProblem;
 
 pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let of_forest = |reason, message, effect| {
@@ -75,28 +75,6 @@ fn node_problem(state: &ForestState<'_>, node: &NodeState<'_>) -> Problem {
         });
     }
     problem
-}
-
-/// Returns the streams and consumers that cannot work without the nodes that are down.
-fn unavailable_data<'a>(state: &ForestState<'a>) -> impl Iterator<Item = &'a StreamProblem> {
-    state.streams.into_iter().flat_map(|health| &health.problems).filter(|problem| problem.is_unavailable())
-}
-
-/// Says what applications notice of the nodes that are down.
-pub(super) fn describe_outage(state: &ForestState<'_>) -> String {
-    let unavailable: Vec<_> = unavailable_data(state).map(StreamProblem::describe).collect();
-    if state.nodes.iter().all(|node| state.is_down(node)) {
-        "clients cannot connect".to_owned()
-    } else if !state.has_quorum() {
-        "streams that need the missing nodes accept no messages, and none can be created or changed"
-            .to_owned()
-    } else if !unavailable.is_empty() {
-        sanitize::line(&unavailable.join("; ")).replace('`', "'")
-    } else if summarize_streams(state) == ALL_STREAMS_AVAILABLE {
-        "all streams work, but another failure could stop them".to_owned()
-    } else {
-        "streams that have too few replicas on the other nodes are unavailable".to_owned()
-    }
 }
 
 fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {

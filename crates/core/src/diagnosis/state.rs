@@ -3,43 +3,13 @@
 use forest_basics::reason::{HealthStatus, Reason};
 use jiff::Timestamp;
 
-use super::{LostQuorum, NodeLiveness, Problem, Remedy, RemedyAction};
+use super::{LostQuorum, NodeLiveness, NodeObservation, Problem, Remedy, RemedyAction};
 use crate::health::{HealthCheckName, HealthReport, PeerConnectivityReport};
 use crate::meta_voters::{MetaVoters, Voter, VoterState};
 use crate::node_hosts::NodeHosts;
 use crate::signed_document::{ForestDocument, Member, MemberState};
 use crate::spec::MachineProviderKind;
 use crate::streams::StreamHealthReport;
-
-/// The result of asking one node for its health.
-#[derive(Debug, Clone, Copy)]
-pub enum NodeObservation<'a> {
-    /// The agent returned this report.
-    Reported(&'a HealthReport),
-    /// Something responds at the agent's address, but not with a report that could be authenticated and read.
-    Unverified,
-    /// The node's server responds, but its agent does not.
-    ServerOnly,
-    /// Nothing responds.
-    Silent,
-}
-
-impl<'a> From<Option<&'a HealthReport>> for NodeObservation<'a> {
-    fn from(report: Option<&'a HealthReport>) -> Self {
-        report.map_or(Self::Silent, Self::Reported)
-    }
-}
-
-impl<'a> NodeObservation<'a> {
-    /// Returns the report of the agent, if there is one.
-    #[must_use]
-    pub fn report(self) -> Option<&'a HealthReport> {
-        match self {
-            Self::Reported(report) => Some(report),
-            Self::Unverified | Self::ServerOnly | Self::Silent => None,
-        }
-    }
-}
 
 /// The state of the machine of a node. Only morpheus can inspect machines.
 #[derive(Debug, Clone, PartialEq, Eq)]

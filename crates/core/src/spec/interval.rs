@@ -8,7 +8,7 @@ use forest_basics::serde_as_text;
 use forest_basics::yaml::{ConfigField, ConfigProblem};
 
 use super::InvalidSpecValue;
-use super::fields::{DURATION_UNITS, format_in_units, format_value, parse_nanos};
+use super::values::{DURATION_UNITS, format_in_units, format_value, parse_nanos};
 
 /// A positive duration such as `6h`, or `never`. It is written in the largest unit that divides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

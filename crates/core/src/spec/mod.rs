@@ -38,6 +38,7 @@ pub struct InvalidSpecValue(pub(crate) &'static str);
 mod tests;
 mod users;
 mod validate;
+mod values;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -60,7 +61,7 @@ pub use clients::{
 pub use diff::{SpecDifference, SpecDifferenceKind};
 pub use effects::{LossRisk, UpdateEffect};
 pub use engine::EngineSpec;
-pub use fields::{Field, FieldValues, format_value};
+pub use fields::{Field, FieldValues};
 pub use hetzner::HetznerSpec;
 pub use interval::Interval;
 pub use machines::{InvalidMachineSpec, MachineSpec};
@@ -78,6 +79,7 @@ pub use users::{
     BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject, UserProtocol,
     UserSpec,
 };
+pub use values::format_value;
 
 /// Maximum length of a forest name. It leaves room for `<forest>-node-<n>` to be a valid node ID.
 pub const MAX_FOREST_NAME_LEN: usize = 40;

@@ -100,7 +100,7 @@ impl StatusPage<'_> {
     }
 
     fn render_html(&self, nonce: &str) -> Markup {
-        let rows = NodeRow::for_page(self);
+        let rows = NodeRow::for_forest(&self.state, &self.diagnosis, self.meta_leader());
         let (server_name, extra_style) = match &self.server {
             StatusPageServer::Agent(node) => (*node, ""),
             StatusPageServer::Morpheus { style, .. } => ("morpheus open", *style),

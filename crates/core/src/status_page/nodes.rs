@@ -6,11 +6,10 @@ use forest_basics::size::format_bytes;
 use forest_basics::time::format_duration;
 use maud::{Markup, html};
 
-use super::StatusPage;
 use super::widgets::{
     MISSING_VALUE, MessageRenderer, StatusTone, format_number, format_round_trip, render_panel,
 };
-use crate::diagnosis::NodeState;
+use crate::diagnosis::{Diagnosis, ForestState, NodeState};
 use crate::health::{HealthReport, PeerConnectivityReport, role_labels};
 use crate::streams::StoreUsage;
 
@@ -32,17 +31,26 @@ pub(super) struct NodeRow<'a> {
 
 impl<'a> NodeRow<'a> {
     /// Returns the rows of all nodes, ordered so that `node-9` precedes `node-10`.
-    pub(super) fn for_page(page: &'a StatusPage<'a>) -> Vec<Self> {
-        let leader = page.meta_leader();
-        let mut rows: Vec<_> = page.state.nodes.iter().map(|node| Self::new(page, node, leader)).collect();
+    pub(super) fn for_forest(
+        forest: &'a ForestState<'a>,
+        diagnosis: &Diagnosis,
+        leader: Option<&str>,
+    ) -> Vec<Self> {
+        let mut rows: Vec<_> =
+            forest.nodes.iter().map(|node| Self::new(forest, diagnosis, node, leader)).collect();
         rows.sort_by_key(|row| (row.name.trim_end_matches(char::is_numeric), row.name.len(), row.name));
         rows
     }
 
-    fn new(page: &'a StatusPage<'a>, node: &'a NodeState<'a>, leader: Option<&str>) -> Self {
+    fn new(
+        forest: &'a ForestState<'a>,
+        diagnosis: &Diagnosis,
+        node: &'a NodeState<'a>,
+        leader: Option<&str>,
+    ) -> Self {
         let report = node.observation.report();
-        let problem = page.diagnosis.problem_of(node.name).map(|problem| problem.message.clone());
-        let (tone, state) = match (page.state.is_down(node), report) {
+        let problem = diagnosis.problem_of(node.name).map(|problem| problem.message.clone());
+        let (tone, state) = match (forest.is_down(node), report) {
             (true, Some(_)) => (StatusTone::Fail, "down"),
             (true, None) => (StatusTone::Fail, "unreachable"),
             (false, None) => (StatusTone::Warn, "no report"),
@@ -53,7 +61,7 @@ impl<'a> NodeRow<'a> {
             name: node.name,
             tone,
             is_leader: leader == Some(node.name) && tone != StatusTone::Fail,
-            host: page.state.hosts.get(node.name),
+            host: forest.hosts.get(node.name),
             state,
             report,
             error: node.error.as_deref(),

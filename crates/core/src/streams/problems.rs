@@ -3,31 +3,27 @@
 
 mod backlogs;
 pub(crate) mod counts;
+mod find;
+mod inputs;
 mod limits;
 mod origins;
-mod sightings;
+mod report;
+mod sighting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
+use forest_basics::reason::Reason;
 use forest_basics::time::round_to_seconds;
 use jiff::Timestamp;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
-use sightings::{ProblemKey, ProblemSighting, failed_nodes, find_problems};
 
-use super::declared::DeclarationDrift;
-use super::{
-    InventoryCompleteness, ReplicaState, ReplicationState, StreamInventory, StreamRollback,
-    StreamServerResponses, StuckBacklog,
-};
-use crate::backup_location::BackupId;
-use crate::nats_monitor::ConnectionUsage;
-use crate::spec::ForestSpec;
+use self::find::{failed_nodes, find_problems};
+use self::sighting::{ProblemKey, ProblemSighting, STREAM_GRACE_PERIOD};
+use super::{InventoryCompleteness, ReplicaState, ReplicationState, StreamInventory};
 
-/// Time for which a stream's problem must last. An election takes up to nine seconds.
-const STREAM_GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub use inputs::StreamHealthInputs;
+pub use report::{RemedyFacts, StreamHealthReport, StreamProblem};
+
 /// Time for which a consumer must be unavailable. With 2.12.8, one had a new leader only 12 s after its node died.
 const CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Time for which a count must stay at its limit.
@@ -42,228 +38,8 @@ const INTERRUPTION_GRACE_PERIOD: Duration = Duration::from_secs(20);
 const MIN_SIGHTINGS_OF_ABSENCE: u32 = 6;
 /// Age up to which a problem is expected to change soon.
 const RECENT_PROBLEM_AGE: Duration = Duration::from_secs(300);
-/// Maximum number of names in an abridged problem.
-const MAX_NAMES: usize = 10;
-/// Maximum number of streams in the restore that a remedy advises.
-const MAX_RESTORED_STREAMS: usize = 100;
 /// Maximum length of a problem's detail, which can quote a client's configuration.
 const MAX_DETAIL_CHARS: usize = 300;
-
-/// The health of all streams of a forest, as one node sees it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct StreamHealthReport {
-    /// How much of the forest could be read.
-    pub completeness: InventoryCompleteness,
-    /// Number of stream replicas that are running but have not caught up with their leaders.
-    pub replicas_behind: u64,
-    /// Number of streams that had no known leader in the latest inventory. While all servers respond, a stream counts
-    /// only from its second such inventory, because it may just be being created.
-    #[serde(default)]
-    pub streams_without_leader: u64,
-    /// Number of those streams that no server runs.
-    #[serde(default)]
-    pub streams_offline: u64,
-    /// Number of nodes whose servers did not respond to the latest inventory.
-    #[serde(default)]
-    pub unread_nodes: u64,
-    /// The lasting problems, one for each reason code, the most urgent first.
-    pub problems: Vec<StreamProblem>,
-    /// The reason codes of what the latest inventory shows, but has not lasted long enough to be a problem, or is
-    /// explained by another one.
-    #[serde(default)]
-    pub unconfirmed: Vec<ReceivedReasonCode>,
-    /// Whether some of that was in the previous inventory too, or in the agent's first, so that it may be more than
-    /// ordinary traffic.
-    #[serde(default)]
-    pub settling: bool,
-}
-
-/// A problem that some streams, consumers or stores have in common.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct StreamProblem {
-    /// The stable reason code of the problem.
-    pub reason: ReceivedReasonCode,
-    /// The severity: `fail` if data is unavailable, `warn` if it is at risk, and `pass` for a notice.
-    pub status: HealthStatus,
-    /// Number of affected streams, consumers or nodes' stores.
-    pub count: u64,
-    /// The affected streams, or consumers as `STREAM > CONSUMER`. For stores, their largest streams. `/health` has only
-    /// the first ten, and none for untrusted callers.
-    pub names: Vec<String>,
-    /// The nodes that cause the problem, as far as they are known.
-    pub nodes: Vec<String>,
-    /// More about the first of `names`, such as the server's reason, or `null`. It is withheld together with the names.
-    pub detail: Option<String>,
-    /// The time at which the reporting agent first saw the problem, or `null` if it is unknown.
-    #[schemars(with = "Option<forest_basics::time::Rfc3339Schema>")]
-    pub since: Option<Timestamp>,
-    /// The facts from which the remedy is chosen. They are withheld together with the names.
-    #[serde(default)]
-    pub facts: RemedyFacts,
-}
-
-/// The facts that determine the remedy for the first object of a problem.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct RemedyFacts {
-    /// The dotted key under which the spec declares the object or its limit, or `null` if it does not.
-    pub spec_key: Option<String>,
-    /// The name of the limit that the object has reached, such as `max_consumers`, or `null`.
-    pub limit: Option<String>,
-    /// Whether the object cannot be changed as the problem requires.
-    pub fixed: bool,
-    /// Whether the object differs from its declaration.
-    pub drifted: bool,
-    /// Whether the stream has several replicas.
-    pub replicated: bool,
-    /// Number of nodes that the forest lacks for the stream's replicas.
-    pub missing_nodes: usize,
-    /// The account from which the stream's account fails to import flow control, or `null`.
-    pub missing_import_from: Option<String>,
-    /// The newest backup that holds some of the missing streams, or `null` if none is known.
-    pub backup: Option<String>,
-    /// The missing streams that it holds.
-    pub backed_up: Vec<String>,
-}
-
-/// Everything besides the inventory in which problems are found.
-#[derive(Debug, Default)]
-pub struct StreamHealthInputs<'a> {
-    /// The responses from which the inventory was built.
-    pub responses: StreamServerResponses,
-    /// The forest's spec, if a pinned key has signed it.
-    pub spec: Option<&'a ForestSpec>,
-    /// The differences between its declarations and the servers.
-    pub drift: &'a [DeclarationDrift],
-    /// The newest backup of each missing stream that has one.
-    pub backups: BTreeMap<String, BackupId>,
-    /// The unacknowledged rollbacks, by stream name.
-    pub rollbacks: BTreeMap<String, StreamRollback>,
-    /// The backlogs that have not moved for too long.
-    pub backlogs: Vec<StuckBacklog>,
-    /// The clients of each ingress server that responded, by node id.
-    pub ingress_clients: BTreeMap<String, ConnectionUsage>,
-    /// Whether a command of an operator is changing the forest.
-    pub is_command_running: bool,
-    /// The time of the inventory.
-    pub time: Timestamp,
-}
-
-impl StreamHealthReport {
-    /// The reason codes of stream problems with their severities, the most urgent first.
-    pub const REASONS: [(Reason, HealthStatus); 30] = [
-        // A full store comes first, because it makes its replicated streams leaderless.
-        (Reason::StoreFull, HealthStatus::Fail),
-        (Reason::AccountFull, HealthStatus::Fail),
-        (Reason::StreamMissing, HealthStatus::Fail),
-        (Reason::StreamOffline, HealthStatus::Fail),
-        (Reason::StreamLeaderless, HealthStatus::Fail),
-        (Reason::StreamClosed, HealthStatus::Fail),
-        (Reason::StreamFull, HealthStatus::Fail),
-        (Reason::DeclaredConsumerMissing, HealthStatus::Fail),
-        (Reason::ConsumerUnavailable, HealthStatus::Fail),
-        (Reason::ConsumerMissing, HealthStatus::Fail),
-        (Reason::ConsumerAhead, HealthStatus::Fail),
-        (Reason::MirrorAhead, HealthStatus::Warn),
-        (Reason::StreamRolledBack, HealthStatus::Warn),
-        (Reason::StreamUnreadable, HealthStatus::Warn),
-        (Reason::StreamDiverged, HealthStatus::Warn),
-        (Reason::OriginMissing, HealthStatus::Warn),
-        (Reason::OriginFailing, HealthStatus::Warn),
-        (Reason::OriginSilent, HealthStatus::Warn),
-        (Reason::StreamSourceStalled, HealthStatus::Warn),
-        (Reason::StreamReplicaDown, HealthStatus::Warn),
-        (Reason::StreamUnderReplicated, HealthStatus::Warn),
-        (Reason::ConsumerReplicaDown, HealthStatus::Warn),
-        (Reason::StoreNearlyFull, HealthStatus::Warn),
-        (Reason::AccountNearlyFull, HealthStatus::Warn),
-        (Reason::DeclarationDrift, HealthStatus::Warn),
-        (Reason::LimitReached, HealthStatus::Warn),
-        (Reason::ConsumerStuck, HealthStatus::Warn),
-        (Reason::StreamCopyStuck, HealthStatus::Warn),
-        (Reason::MqttConsumerOrphaned, HealthStatus::Warn),
-        (Reason::StreamNotFaultTolerant, HealthStatus::Pass),
-    ];
-
-    /// Returns a key by which the best informed of several nodes' reports is the greatest. A node that is cut off sees
-    /// less of the forest, and one that has just started has not confirmed any problem yet. One whose own disk went back
-    /// does not know of the rollback, and a new one knows of fewer stuck consumers.
-    #[must_use]
-    pub fn rank(&self) -> (InventoryCompleteness, bool, usize, bool, u64) {
-        let has_rollback = self.has_problem(Reason::StreamRolledBack);
-        let objects = self.problems.iter().map(|problem| problem.count).fold(0, u64::saturating_add);
-        (self.completeness, has_rollback, self.problems.len(), self.settling, objects)
-    }
-
-    /// Returns whether `stream` may have no leader to report its counts, so that it could be at a limit unnoticed.
-    #[must_use]
-    pub fn may_hide_limit_of(&self, stream: &str) -> bool {
-        let hides = |reason: &ReceivedReasonCode| {
-            matches!(
-                reason.known(),
-                Some(Reason::StreamOffline | Reason::StreamLeaderless | Reason::StreamUnreadable)
-            )
-        };
-        self.unconfirmed.iter().any(hides)
-            || self
-                .problems
-                .iter()
-                .any(|problem| hides(&problem.reason) && (problem.is_abridged() || problem.afflicts(stream)))
-    }
-
-    /// Returns whether one of the lasting problems has this reason.
-    #[must_use]
-    pub fn has_problem(&self, reason: Reason) -> bool {
-        self.problems.iter().any(|problem| problem.reason.known() == Some(reason))
-    }
-}
-
-impl StreamProblem {
-    /// The problems that a server causes by not running what it is assigned.
-    pub const NOT_RUNNING_REASONS: [Reason; 5] = [
-        Reason::StreamOffline,
-        Reason::StreamLeaderless,
-        Reason::StreamReplicaDown,
-        Reason::ConsumerUnavailable,
-        Reason::ConsumerReplicaDown,
-    ];
-
-    /// The problems of applications on a forest that works. They are reported and make `doctor` fail, but leave the forest's
-    /// status alone, so that a stopped worker cannot hold up a script that waits for a healthy forest.
-    pub const WORKLOAD_REASONS: [Reason; 4] =
-        [Reason::LimitReached, Reason::ConsumerStuck, Reason::StreamCopyStuck, Reason::MqttConsumerOrphaned];
-
-    /// Returns whether this is only information, which requires no action.
-    #[must_use]
-    pub fn is_notice(&self) -> bool {
-        self.status == HealthStatus::Pass
-    }
-
-    /// Returns whether streams or consumers have stopped, because too few of their replicas run.
-    #[must_use]
-    pub fn is_unavailable(&self) -> bool {
-        self.status == HealthStatus::Fail
-            && self.reason.known().is_some_and(|reason| Self::NOT_RUNNING_REASONS.contains(&reason))
-    }
-
-    /// Drops all but the first names, which keeps `/health` small.
-    pub fn abridge(&mut self) {
-        self.names.truncate(MAX_NAMES);
-    }
-
-    /// Returns whether [`Self::abridge`] has dropped the names of affected objects.
-    #[must_use]
-    pub fn is_abridged(&self) -> bool {
-        self.names.len() == MAX_NAMES && self.count > MAX_NAMES as u64
-    }
-
-    /// Removes what only trusted callers may see.
-    pub fn withhold_names(&mut self) {
-        self.names.clear();
-        self.detail = None;
-        self.facts = RemedyFacts::default();
-    }
-}
 
 /// Remembers since when each problem has been present in every inventory.
 #[derive(Debug, Default)]
@@ -408,30 +184,6 @@ impl StreamProblemTracker {
             _ => Some(Duration::ZERO),
         });
         delays.min()
-    }
-}
-
-impl StreamHealthInputs<'_> {
-    /// Adds what the spec and the backups say about the objects called `names` to the `facts` of the first.
-    fn complete_facts(&self, mut facts: RemedyFacts, names: &[&String]) -> RemedyFacts {
-        facts.spec_key = facts.spec_key.or_else(|| self.spec_key(names.first()?));
-        if let Some(newest) = names.iter().filter_map(|name| self.backups.get(*name)).max() {
-            let held = names.iter().copied().filter(|name| self.backups.get(*name) == Some(newest));
-            facts.backed_up = held.take(MAX_RESTORED_STREAMS).cloned().collect();
-            facts.backup = Some(newest.to_string());
-        }
-        facts
-    }
-
-    fn spec_key(&self, object: &str) -> Option<String> {
-        let mut parts = object.split(" > ");
-        let stream = parts.next()?;
-        let declared = self.spec?.declared_streams().find(|declared| declared.stream_name() == stream)?;
-        match parts.next() {
-            Some(name) if declared.spec.consumers.contains_key(name) => Some(declared.consumer_key(name)),
-            Some(_) => None,
-            None => Some(declared.key()),
-        }
     }
 }
 

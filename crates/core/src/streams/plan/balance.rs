@@ -21,6 +21,9 @@ use crate::streams::{
     StreamInventory, format_count, format_name_list,
 };
 
+pub use leaders::LeaderTransfer;
+pub use replicas::ReplicaMove;
+
 /// The limits within which a forest is balanced.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BalanceOptions<'a> {
@@ -43,30 +46,6 @@ pub struct BalancePlan {
     pub leader_transfers: Vec<LeaderTransfer>,
     /// The streams that may not be moved, by name, each with the reason.
     pub left_alone: BTreeMap<String, String>,
-}
-
-/// The move of one replica of a stream, together with its consumers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct ReplicaMove {
-    /// The stream name.
-    pub stream: String,
-    /// The node that gives the replica up.
-    pub from: String,
-    /// The node that gets it.
-    pub to: String,
-    /// The size of the messages to copy, in bytes.
-    pub bytes: u64,
-}
-
-/// A change of the leader of a stream or a consumer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct LeaderTransfer {
-    /// The stream name.
-    pub stream: String,
-    /// The consumer name, or `null` for the stream itself.
-    pub consumer: Option<String>,
-    /// The node that becomes the leader.
-    pub to: String,
 }
 
 impl BalancePlan {

@@ -10,7 +10,7 @@ use forest_basics::reason::Reason;
 use serde_json::Value;
 
 use super::StreamHealthInputs;
-use super::sightings::ProblemSighting;
+use super::sighting::ProblemSighting;
 use crate::account::account_of;
 use crate::nats_monitor::{ConnectionUsage, StreamDetail};
 use crate::spec::{ForestSpec, account_key};

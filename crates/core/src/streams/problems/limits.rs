@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use forest_basics::reason::Reason;
 
-use super::sightings::ProblemSighting;
+use super::sighting::ProblemSighting;
 use crate::account::{account_of, qualify};
 use crate::nats_monitor::StreamDetail;
 use crate::spec::account_key;

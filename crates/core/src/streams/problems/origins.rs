@@ -3,7 +3,7 @@
 use forest_basics::reason::Reason;
 
 use super::StreamHealthInputs;
-use super::sightings::ProblemSighting;
+use super::sighting::ProblemSighting;
 use crate::account::{account_of, qualify, qualify_beside};
 use crate::nats_monitor::{StreamDetail, StreamOriginState};
 use crate::spec::FieldValues;

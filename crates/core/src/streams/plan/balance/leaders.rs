@@ -3,8 +3,21 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::LeaderTransfer;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
 use crate::streams::{ReplicationState, StreamInventory};
+
+/// A change of the leader of a stream or a consumer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct LeaderTransfer {
+    /// The stream name.
+    pub stream: String,
+    /// The consumer name, or `null` for the stream itself.
+    pub consumer: Option<String>,
+    /// The node that becomes the leader.
+    pub to: String,
+}
 
 /// The Raft group of a stream or a consumer.
 struct LedGroup<'a> {

@@ -6,13 +6,28 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::ReplicaMove;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
 use crate::streams::StreamInventory;
 use crate::streams::plan::placement::{SimulatedStores, SimulatedStream};
 
 /// A move for the sake of size must relieve a node of this percentage of the mean size, and of [`MIN_GAIN_BYTES`].
 const MIN_GAIN_PERCENT: u64 = 5;
 const MIN_GAIN_BYTES: u64 = 32 << 20;
+
+/// The move of one replica of a stream, together with its consumers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ReplicaMove {
+    /// The stream name.
+    pub stream: String,
+    /// The node that gives the replica up.
+    pub from: String,
+    /// The node that gets it.
+    pub to: String,
+    /// The size of the messages to copy, in bytes.
+    pub bytes: u64,
+}
 
 /// The replicas on one node.
 #[derive(Clone, Copy, Default)]

@@ -1,0 +1,55 @@
+//! Says what the nodes that are down mean for the streams and their applications.
+
+use forest_basics::reason::HealthStatus;
+use forest_basics::sanitize;
+
+use super::ForestState;
+use crate::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem, format_count};
+
+pub(super) const ALL_STREAMS_AVAILABLE: &str = "all streams available";
+
+/// An inventory that missed fewer nodes than are down was gathered before the latest failure.
+pub(super) fn reflects_outages(state: &ForestState<'_>, health: &StreamHealthReport) -> bool {
+    let down = state.down_members().count() as u64;
+    health.completeness != InventoryCompleteness::Unknown && health.unread_nodes >= down
+}
+
+/// The streams are called available only if an inventory that reflects the outages shows that.
+pub(super) fn summarize_streams(state: &ForestState<'_>) -> String {
+    let Some(health) = state.streams.filter(|health| reflects_outages(state, health)) else {
+        return "stream availability unknown".to_owned();
+    };
+    if let Some(failure) = health.problems.iter().find(|problem| problem.status == HealthStatus::Fail) {
+        let mut failure = failure.clone();
+        failure.withhold_names();
+        return failure.describe();
+    }
+    // These counts have no grace period, so that a stream that has just failed is not called available.
+    match (health.streams_offline, health.streams_without_leader) {
+        (0, 0) => ALL_STREAMS_AVAILABLE.to_owned(),
+        (0, electing) => format!("{} without a known leader", format_count(electing, "stream")),
+        (offline, _) => format!("{} offline", format_count(offline, "stream")),
+    }
+}
+
+/// Returns the streams and consumers that cannot work without the nodes that are down.
+pub(super) fn unavailable_data<'a>(state: &ForestState<'a>) -> impl Iterator<Item = &'a StreamProblem> {
+    state.streams.into_iter().flat_map(|health| &health.problems).filter(|problem| problem.is_unavailable())
+}
+
+/// Says what applications notice of the nodes that are down.
+pub(super) fn describe_outage(state: &ForestState<'_>) -> String {
+    let unavailable: Vec<_> = unavailable_data(state).map(StreamProblem::describe).collect();
+    if state.nodes.iter().all(|node| state.is_down(node)) {
+        "clients cannot connect".to_owned()
+    } else if !state.has_quorum() {
+        "streams that need the missing nodes accept no messages, and none can be created or changed"
+            .to_owned()
+    } else if !unavailable.is_empty() {
+        sanitize::line(&unavailable.join("; ")).replace('`', "'")
+    } else if summarize_streams(state) == ALL_STREAMS_AVAILABLE {
+        "all streams work, but another failure could stop them".to_owned()
+    } else {
+        "streams that have too few replicas on the other nodes are unavailable".to_owned()
+    }
+}

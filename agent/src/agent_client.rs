@@ -10,7 +10,7 @@ use forest_basics::error::root_cause_message;
 use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots};
 use forest_basics::id::NodeId;
 use forest_core::health::HealthReport;
-use forest_core::node_key::NodePublicKey;
+use forest_core::keys::NodePublicKey;
 use forest_core::output::{AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput};
 use forest_core::registry::RegisteredNode;
 use forest_core::signed_document::ForestDocument;

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use forest_basics::yaml::raw;
-use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
+use forest_core::keys::{NODE_KEY_FILE, NodeKey};
 use forest_core::registry::{NodeLivenessResults, NodePorts, NodeRegistration, Registry, register};
 use forest_core::rpc;
 use forest_core::signed_document::{self, TrustedDocument};

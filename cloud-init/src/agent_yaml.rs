@@ -1,7 +1,7 @@
 //! Renders agent.yaml for a new machine. It sets only the values that the agent cannot determine itself.
 
 use forest_basics::yaml::YamlWriteError;
-use forest_core::agent_yaml::{AgentYaml, EngineSection, ShareSection};
+use forest_core::node_files::agent_yaml::{AgentYaml, EngineSection, ShareSection};
 
 use crate::plan::CloudInitInputs;
 

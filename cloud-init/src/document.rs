@@ -2,7 +2,7 @@
 
 use forest_basics::secret::Secret;
 use forest_basics::yaml::to_yaml;
-use forest_core::agent_yaml::DEFAULT_SHARE_PASSWORD_FILE;
+use forest_core::node_files::agent_yaml::DEFAULT_SHARE_PASSWORD_FILE;
 use serde::Serialize;
 use serde_saphyr::{DoubleQuoted, FlowMap, LitStr};
 

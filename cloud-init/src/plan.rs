@@ -5,7 +5,7 @@ use forest_basics::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::Secret;
 use forest_basics::yaml::YamlWriteError;
-use forest_core::agent_yaml::OperatorSection;
+use forest_core::node_files::agent_yaml::OperatorSection;
 
 /// Maximum length of a CIFS password, in bytes.
 pub(crate) const MAX_PASSWORD_BYTES: usize = 512;

@@ -4,8 +4,8 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
-use forest_core::ca::{DEFAULT_CERTIFICATE_TTL, ServerCertificate};
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
+use forest_core::keys::ca::{DEFAULT_CERTIFICATE_TTL, ServerCertificate};
 use jiff::Timestamp;
 
 /// Issues a certificate for a server at `ip` with the `key` of `node`, as its agent would have at `issued_at`.

@@ -6,9 +6,8 @@ use std::sync::LazyLock;
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::yaml::raw;
-use forest_core::ca::RootCa;
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
+use forest_core::keys::ca::RootCa;
+use forest_core::keys::{NODE_KEY_FILE, NodeKey, OperatorKey};
 use forest_core::signed_document::{
     self, ForestDocument, Member, MemberState, SignedForestDocument, TrustedDocument,
 };

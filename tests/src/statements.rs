@@ -3,8 +3,7 @@
 use std::convert::Infallible;
 use std::path::Path;
 
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::{NodeKey, OperatorKey};
 use forest_core::registry::{self, NodeRegistration, Registry};
 use forest_core::signed_document::{ForestDocument, StatementKey};
 use forest_core::testing::unique_registration;

@@ -11,7 +11,7 @@ use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 use forest_core::health::{HealthCheckName, HealthReport, ReconcileStepName, ReportedHealthCheckResult};
 use forest_core::output::{CheckOutput, DryRunStepName, DryRunStepOutcome, DryRunStepPrediction};
-use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildCommand;
 
 use super::output::{print_json, print_sanitized, should_use_colour, styled_table};

@@ -1,6 +1,6 @@
 //! Checks whether this node could follow a server configuration. morpheus asks every node before a rollout.
 
-use forest_core::server_config::{CheckOptionsOutput, ConfiguredServer, ServerConfig};
+use forest_core::spec::server_config::{CheckOptionsOutput, ConfiguredServer, ServerConfig};
 
 use super::{AgentCliCommandError, block_on};
 use crate::config::AgentSettings;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::data_guard::DataGuard;
+use forest_core::streams::data_guard::DataGuard;
 use forest_core::streams::{DataSafetyReport, InventoryCompleteness, ServerOperation, StreamInventory};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

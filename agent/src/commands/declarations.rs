@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::nats_monitor::JetStreamServerLimits;
+use forest_core::nats::monitor::JetStreamServerLimits;
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
-use forest_core::server_config::ResolvedServerOptions;
+use forest_core::spec::server_config::ResolvedServerOptions;
 use forest_core::spec::{ForestSpec, ServerOptions};
 use forest_core::streams::declared::{DeclarationPlan, DeclarationRefusal};
 use forest_host::engine_dir::EngineOwnedDir;

@@ -16,7 +16,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
-use forest_core::meta_voters::MetaVoters;
+use forest_core::nats::meta_voters::MetaVoters;
 use forest_core::output::{ForgetOutcome, ForgetOutput};
 use forest_core::registry::{Registry, RegistryNodeEntry};
 use forest_core::rpc::Forget;

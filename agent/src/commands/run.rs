@@ -13,7 +13,7 @@ use forest_basics::reason::Reason;
 use forest_basics::redact::Redactor;
 use forest_core::health::{AgentStep, NimsforestRole};
 use forest_core::output::{EventStatus, EventSubject};
-use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::atomic_file::{allow_traversal, create_trusted_dir};
 use forest_host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
 use forest_host::supervisor::{ChildLogFilter, PreStartHook, SupervisorFactory, SupervisorLimits};

@@ -3,10 +3,10 @@
 
 use std::path::Path;
 
-use forest_core::registry::Registry;
-use forest_core::suggested_command::{
+use forest_core::diagnosis::suggested_command::{
     adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, with_config_option,
 };
+use forest_core::registry::Registry;
 
 use crate::cli::DEFAULT_CONFIG_PATH;
 

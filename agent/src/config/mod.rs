@@ -2,7 +2,7 @@
 //! values.
 //!
 //! The text is parsed into a YAML tree ([`forest_basics::yaml::raw`]) and then converted to [`AgentSettings`]. The keys
-//! and their defaults are defined in [`forest_core::agent_yaml`]. Only `main` reads the environment, so `${VAR}` in a
+//! and their defaults are defined in [`forest_core::node_files::agent_yaml`]. Only `main` reads the environment, so `${VAR}` in a
 //! value is not expanded.
 
 mod launch_options;
@@ -20,7 +20,7 @@ use forest_basics::address::NodeAddress;
 use forest_basics::binary::EngineKind;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::Secret;
-use forest_core::jetstream_config::JetStreamSection;
+use forest_core::nats::jetstream_config::JetStreamSection;
 use forest_core::signed_document::OperatorPins;
 use forest_core::spec::ServerOptions;
 use forest_host::share::ShareSettings;
@@ -29,7 +29,7 @@ use serde::Deserialize;
 
 pub use forest_basics::binary::BinaryDownloadUrlAndDigest;
 pub use forest_basics::yaml::ConfigError;
-pub use forest_core::agent_yaml::AuxServerListenAddresses;
+pub use forest_core::node_files::agent_yaml::AuxServerListenAddresses;
 
 /// The validated content of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::nats_monitor::Jsz;
+use forest_core::nats::monitor::Jsz;
 use forest_core::streams::format_name_list;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;

@@ -1,6 +1,6 @@
 use axum::routing::get;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;

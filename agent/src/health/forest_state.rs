@@ -1,8 +1,8 @@
 //! Assembles the input of the diagnosis from what this node knows, for the page, the metrics and the notifications.
 
+use forest_core::diagnosis::node_hosts::NodeHosts;
 use forest_core::diagnosis::{ForestState, NodeState};
 use forest_core::health::HealthReport;
-use forest_core::node_hosts::NodeHosts;
 
 use crate::node::{AcceptedDocument, NodeStatus};
 

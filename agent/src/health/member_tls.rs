@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use forest_basics::id::NodeId;
-use forest_core::ca::ServerCertificate;
-use forest_core::node_key::{NodeKey, NodePublicKey};
+use forest_core::keys::ca::ServerCertificate;
+use forest_core::keys::{NodeKey, NodePublicKey};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use rustls::client::danger::HandshakeSignatureValid;

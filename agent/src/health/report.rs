@@ -6,13 +6,13 @@ use std::time::Instant;
 use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
 use forest_basics::time::rfc3339;
+use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_core::health::{
     EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport,
     InformationalHealthNotice, NimsforestRole, PeerConnectivityReport, ReportedHealthCheckResult,
     RunningBinaries,
 };
 use forest_core::streams::StreamProblem;
-use forest_core::suggested_command::fill_placeholder;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 

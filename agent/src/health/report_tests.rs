@@ -2,10 +2,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::fault::Fault;
-use forest_core::ca::{RootCa, SuppliedCertificate};
 use forest_core::health::{AgentStep, CertificateReport};
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::ca::{RootCa, SuppliedCertificate};
+use forest_core::keys::{NodeKey, OperatorKey};
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::ForestSpec;
 
@@ -28,7 +27,7 @@ pub(crate) fn healthy_node_status(now: Instant) -> NodeStatus {
             instance: "i".into(),
             started_at: now,
             poll_interval: Duration::from_secs(5),
-            certificate_lifetime: forest_core::ca::DEFAULT_CERTIFICATE_TTL,
+            certificate_lifetime: forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL,
             client_listen: "127.0.0.1:4222".parse().unwrap(),
         },
         last_heartbeat: now,

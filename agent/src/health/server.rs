@@ -17,16 +17,16 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::diagnosis::node_hosts::NodeHosts;
+use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_core::diagnosis::{ForestState, diagnose};
 use forest_core::health::CONTENT_TYPE;
-use forest_core::node_hosts::NodeHosts;
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
     ForestHealthResponseNode, HttpProbeStatus, LivenessResponse, ReadinessResponse, UnmetReadinessCheck,
 };
 use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::status_page::{StatusPage, StatusPageServer};
-use forest_core::suggested_command::fill_placeholder;
 use futures::stream;
 use jiff::Timestamp;
 use serde::Serialize;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::Context as _;
 use forest_basics::id::NodeId;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ParsedCertificate};
 use rustls::sign::SingleCertAndKey;

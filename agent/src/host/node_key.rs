@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_host::atomic_file::{SecretFileError, create_trusted_dir, read_secret_file, write_atomic};
 use forest_shared_file::{Clock as _, SingleInstanceLock, SingleInstanceLockError, SystemClock};
 use jiff::Timestamp;

@@ -12,7 +12,7 @@ use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_host::supervisor::ChildProcessControlRequest;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsResult;

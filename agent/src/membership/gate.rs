@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
+use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_core::health::{GateState, HealthCheckName};
 use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::{
     CopyProgress, DataSafetyPlan, GateBaseline, GateCheck, GateVerdict, ReplicaState, ReplicationState,
     StreamInventory, format_name_list,
 };
-use forest_core::suggested_command::fill_placeholder;
 use forest_jetstream::error::NatsResult;
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::{Mutex, watch};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forest_basics::version::NatsVersion;
 use forest_basics::wait::Poller;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::nats_monitor::Jsz;
+use forest_core::nats::monitor::Jsz;
 use forest_core::registry::RegisteredNode;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::monitor::MonitoringClient;

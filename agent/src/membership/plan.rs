@@ -27,7 +27,7 @@ use forest_basics::reason::Reason;
 use forest_core::cluster_record::{
     ClusterJoinSlot, ClusterRecordDocument, QuorumWitnessAssignment, SharedClusterRecord, may_join,
 };
-use forest_core::meta_voters::MetaVoters;
+use forest_core::nats::meta_voters::MetaVoters;
 use forest_jetstream::system::MetaGroup;
 
 use crate::membership::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};

@@ -9,7 +9,7 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::meta_voters::MetaVoters;
+use forest_core::nats::meta_voters::MetaVoters;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiError, NatsApiErrorKind, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::cluster_record::ClusterJoinSlot;
-use forest_core::meta_voters::MetaVoters;
+use forest_core::nats::meta_voters::MetaVoters;
 use forest_jetstream::system::MetaGroup;
 
 /// Maximum time that an engine restart waits for missing meta group members, or for the share that coordinates

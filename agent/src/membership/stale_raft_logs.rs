@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::nats_monitor::Jsz;
+use forest_core::nats::monitor::Jsz;
 use forest_jetstream::monitor::MonitoringClient;
 
 use crate::servers::engine::store;

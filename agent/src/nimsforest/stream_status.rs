@@ -1,6 +1,6 @@
 //! The state of one of NimsForest's streams, from which the failover controller plans.
 
-use forest_core::nats_monitor::StreamInfo;
+use forest_core::nats::monitor::StreamInfo;
 
 /// The state of a stream, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Default)]

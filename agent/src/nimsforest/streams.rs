@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
+use forest_core::nats::monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
 use forest_core::streams::{format_name_list, is_observer_name};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};

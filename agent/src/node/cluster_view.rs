@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use forest_basics::version::NatsVersion;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_jetstream::system::MetaGroup;
 use jiff::Timestamp;
 

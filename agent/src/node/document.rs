@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_core::health::AdmissionPolicy;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_core::signed_document::{DocumentSummary, ForestDocument, FormerMember, TrustedDocument};
 
 use crate::config::AgentSettings;

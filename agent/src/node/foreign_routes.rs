@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::nats_monitor::RoutezEntry;
+use forest_core::nats::monitor::RoutezEntry;
 use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::streams::format_name_list;
 

@@ -5,7 +5,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
 use forest_core::health::JetStreamUsageReport;
-use forest_core::nats_monitor::{Healthz, Jsz, Routez, Varz};
+use forest_core::nats::monitor::{Healthz, Jsz, Routez, Varz};
 use forest_core::streams::{StreamHealthReport, format_count};
 use forest_jetstream::client::PubSubRoundTripResult;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
@@ -186,7 +186,7 @@ impl EngineProbeResult {
 pub(crate) mod tests {
     use std::time::Duration;
 
-    use forest_core::nats_monitor::{MetaCluster, Routez};
+    use forest_core::nats::monitor::{MetaCluster, Routez};
     use forest_jetstream::client::PubSubRoundTripResult;
     use forest_jetstream::error::NatsServerRequestError;
     use forest_jetstream::liveness::PortProbeResult;

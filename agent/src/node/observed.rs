@@ -8,8 +8,8 @@ use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
-use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::SignedDocumentVersion;
+use forest_core::spec::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_host::atomic_file::FileIdentity;
 
 use crate::config::AgentSettings;

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
-use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordDocument, SharedClusterRecord};
-use forest_core::engine_files::EngineFiles;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
+use forest_core::nats::account::DEFAULT_ACCOUNT;
 use forest_core::registry::{PeerSet, Registry};
-use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::{
     AcknowledgedLoss, ExternalClientSettings, ForestDocument, SignedDocumentVersion, TrustedDocument,
 };
+use forest_core::spec::engine_files::EngineFiles;
+use forest_core::spec::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 use forest_core::spec::{AccountSpec, PortSpec};
 use forest_jetstream::client::AccountLogins;
 use serde_json::{Map, Value};

@@ -16,9 +16,9 @@ use forest_core::health::{
     NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
 };
 use forest_core::keys::OperatorPublicKey;
-use forest_core::server_config::ServerConfigProgress;
 use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::spec::ForestSpec;
+use forest_core::spec::server_config::ServerConfigProgress;
 use jiff::Timestamp;
 use tokio::sync::watch;
 

@@ -7,7 +7,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::cluster_record::QuorumWitnessAssignment;
 use forest_core::health::{HealthCheckName, ReconcileStepName};
-use forest_core::meta_voters::MetaVoters;
+use forest_core::nats::meta_voters::MetaVoters;
 use forest_host::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError, SpawnErrorKind};
 
 use crate::config::AgentSettings;

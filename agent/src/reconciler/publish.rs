@@ -9,7 +9,7 @@ use forest_basics::time::round_to_seconds;
 use forest_core::health::{
     AgentStep, JetStreamUsageReport, MachineBootReport, NimsforestRole, ReconcileStepName,
 };
-use forest_core::jetstream_config::JetStreamSyncPolicy;
+use forest_core::nats::jetstream_config::JetStreamSyncPolicy;
 use forest_core::output::{EventStatus, EventSubject};
 use forest_host::load_average;
 use forest_host::supervisor::ChildProcessStatus;

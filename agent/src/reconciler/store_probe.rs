@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use forest_core::account::qualify;
+use forest_core::nats::account::qualify;
 use forest_host::engine_dir::EngineOwnedDir;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsApiErrorKind;

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use forest_basics::address::NodeAddress;
 use forest_basics::id::NodeId;
-use forest_core::node_key::NodeKey;
-use forest_core::server_config::ConfiguredServer;
+use forest_core::keys::NodeKey;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::MIN_UNPRIVILEGED_PORT;
+use forest_core::spec::server_config::ConfiguredServer;
 
 use crate::config::AgentSettings;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;

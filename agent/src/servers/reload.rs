@@ -13,7 +13,7 @@ use forest_basics::fault::Fault;
 use forest_basics::platform::proc;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::server_config::ConfiguredServer;
 use forest_jetstream::monitor::MonitoringClient;
 use rustix::process::Signal;
 use tokio::sync::{Mutex, MutexGuard};

@@ -7,8 +7,8 @@ use forest_basics::address::NodeAddress;
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::node_key::NodeKey;
-use forest_core::server_config::ConfiguredServer;
+use forest_core::keys::NodeKey;
+use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::atomic_file::{FileError, allow_traversal};
 use forest_host::engine_dir::{if_exists, remove_path};
 

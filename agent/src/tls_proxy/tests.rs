@@ -1,8 +1,8 @@
 use std::io::{Read as _, Write as _};
 
 use forest_basics::http::pinned_tls_config;
-use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
+use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
 use jiff::Timestamp;
 use rustls::{ClientConnection, StreamOwned};
 use tokio::io::duplex;

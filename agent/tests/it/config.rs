@@ -50,7 +50,7 @@ fn agent_config_requires_only_the_forest_id_and_node_id() {
     assert_eq!(settings.poll_interval, Duration::from_secs(5));
     assert_eq!(settings.hung_after, Duration::from_secs(60));
     assert_eq!(settings.certificate_lifetime, Duration::from_hours(90 * 24));
-    assert_eq!(settings.certificate_lifetime, forest_core::ca::DEFAULT_CERTIFICATE_TTL);
+    assert_eq!(settings.certificate_lifetime, forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL);
     assert_eq!(settings.registry, PathBuf::from("/mnt/forest/registry.json"));
     assert_eq!(settings.engine.binary, PathBuf::from("/opt/nimsforest/bin/nats-server"));
     assert_eq!(settings.witness_listen().cluster.to_string(), "[::]:6223");

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use forest_basics::secret::Secret;
-use forest_core::server_config::DEFAULT_MAX_PENDING;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
+use forest_core::spec::server_config::DEFAULT_MAX_PENDING;
 use serde_json::json;
 
 /// The hosts to which external clients connect, each with its port for NATS over TLS.

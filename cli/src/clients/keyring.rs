@@ -10,7 +10,7 @@ use forest_basics::binary::Sha256;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::nats_names::{NatsUserName, PublicNkey};
+use forest_core::nats::names::{NatsUserName, PublicNkey};
 use forest_core::signed_document::{
     ExternalClientSettings, ExternalNatsUser, ForestDocument, UserCredentials,
 };

@@ -2,7 +2,7 @@
 
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::nats_names::NatsUserName;
+use forest_core::nats::names::NatsUserName;
 use forest_core::signed_document::{ExternalNatsUser, ForestDocument};
 
 use crate::config::UploadGuard;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forest_basics::http::{self, system_roots};
 use forest_basics::secret::Secret;
-use forest_core::ca::SuppliedCertificate;
+use forest_core::keys::ca::SuppliedCertificate;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{CertificateFilesSpec, ClientsSpec};
 use jiff::Timestamp;
@@ -258,9 +258,8 @@ fn webpki_cause(error: &rustls::Error) -> Option<&webpki::Error> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
-    use forest_core::keys::OperatorKey;
-    use forest_core::node_key::NodeKey;
+    use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
+    use forest_core::keys::{NodeKey, OperatorKey};
 
     use super::*;
     use crate::share::registry_client::first_document;

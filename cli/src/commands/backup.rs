@@ -9,7 +9,7 @@ pub(super) mod verify;
 
 use clap::Subcommand;
 use forest_core::backup::BackupSummary;
-use forest_core::suggested_command::fill_placeholder;
+use forest_core::diagnosis::suggested_command::fill_placeholder;
 
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess};

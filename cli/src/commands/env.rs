@@ -7,8 +7,8 @@ use clap::Args;
 use forest_basics::binary::EngineKind;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::server_config::ServerConfig;
 use schemars::JsonSchema;
 use serde::Serialize;
 

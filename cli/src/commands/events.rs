@@ -3,9 +3,9 @@
 use clap::Args;
 use forest_basics::reason::Reason;
 use forest_basics::time::round_to_seconds;
+use forest_core::diagnosis::suggested_command::for_node;
 use forest_core::output::{AgentEventLogEntry, EventStatus, EventSubject};
 use forest_core::signed_document::{OperationOutcome, OperationRecord};
-use forest_core::suggested_command::for_node;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Serialize;

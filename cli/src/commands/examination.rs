@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::wait::Poller;
+use forest_core::diagnosis::node_hosts::NodeHosts;
 use forest_core::diagnosis::{
     Diagnosis, ForestState, MachineState, NodeObservation, NodeState, Problem, ProblemSubject, Remedy,
     RemedyAction, describe_operation, diagnose,
 };
-use forest_core::node_hosts::NodeHosts;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::StreamHealthReport;

@@ -7,10 +7,10 @@ use clap::Args;
 use forest_basics::binary::{EngineKind, Sha256};
 use forest_basics::reason::Reason;
 use forest_basics::yaml::to_yaml;
-use forest_core::engine_files::EngineFiles;
 use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::ExportDeclarations;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::engine_files::EngineFiles;
 
 use crate::error::CliError;
 use crate::host::atomic_file;

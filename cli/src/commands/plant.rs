@@ -7,7 +7,7 @@ use clap::{Arg, Args, ValueEnum};
 use forest_basics::id::ForestId;
 use forest_basics::platform;
 use forest_basics::reason::Reason;
-use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
+use forest_core::nats::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
 use forest_core::spec::{ForestSpec, HetznerSpec, MachineProviderKind};
 
 use crate::args::{self, MonitoringPortAccess, TimeoutArg};

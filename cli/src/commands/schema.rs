@@ -8,8 +8,8 @@
 use clap::Args;
 use forest_basics::suggest::closest_match;
 use forest_basics::yaml::ConfigFile;
-use forest_core::agent_yaml::AgentYaml;
 use forest_core::health::HealthReport;
+use forest_core::node_files::agent_yaml::AgentYaml;
 use forest_core::output::{self as agent, CompletionsOutput, ErrorOutput};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::verification::VerificationReport;

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use forest_basics::binary::EngineKind;
 use forest_basics::binary_location::BinaryLocation;
 use forest_basics::yaml::{ConfigFile, ConfigKeySchema};
-use forest_core::jetstream_config::JetStreamSection;
+use forest_core::nats::jetstream_config::JetStreamSection;
 pub use forest_core::spec::MachineProviderKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -19,7 +19,7 @@ use std::path::Path;
 
 use forest_basics::binary_location::BinaryLocation;
 use forest_basics::yaml::{ConfigError, ConfigField, ConfigProblem};
-use forest_core::jetstream_config::JetStreamSection;
+use forest_core::nats::jetstream_config::JetStreamSection;
 
 pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};

@@ -5,7 +5,7 @@
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::data_guard::DataGuard;
+use forest_core::streams::data_guard::DataGuard;
 use forest_core::streams::{ServerOperation, StreamInventory};
 
 use crate::error::CliError;

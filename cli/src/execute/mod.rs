@@ -49,9 +49,9 @@ use std::sync::Arc;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::data_guard::DataGuard;
 use forest_core::signed_document::{ForestDocument, OperationOutcome, TrustedDocument};
 use forest_core::spec::AuthorizedKey;
+use forest_core::streams::data_guard::DataGuard;
 use forest_core::streams::{DataSafetyPlan, DataSafetyReport};
 use schemars::JsonSchema;
 use serde::Serialize;

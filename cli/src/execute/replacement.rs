@@ -6,7 +6,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::NodeLiveness;
 use forest_core::health::HealthCheckName;
-use forest_core::meta_voters::MetaVoters;
+use forest_core::nats::meta_voters::MetaVoters;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::HealthCheckName;
-use forest_core::meta_voters::MetaVoters;
+use forest_core::nats::meta_voters::MetaVoters;
 use forest_core::rpc::RestartOptions;
 use futures::future::try_join_all;
 

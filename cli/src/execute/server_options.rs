@@ -8,9 +8,11 @@ use std::time::Duration;
 use forest_basics::binary::EngineKind;
 use forest_basics::platform;
 use forest_basics::reason::Reason;
-use forest_core::server_config::{ConfiguredServer, InvalidServerOptions, ServerConfig, describe_rejection};
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::ForestSpec;
+use forest_core::spec::server_config::{
+    ConfiguredServer, InvalidServerOptions, ServerConfig, describe_rejection,
+};
 use tokio::process::Command;
 
 use crate::config::UploadGuard;
@@ -135,8 +137,8 @@ pub(crate) async fn validate_locally(
 
 #[cfg(test)]
 mod tests {
-    use forest_core::ca::RootCa;
     use forest_core::keys::OperatorKey;
+    use forest_core::keys::ca::RootCa;
 
     use super::*;
     use crate::host::environment::EnvironmentVariables;

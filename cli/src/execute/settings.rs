@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
+use forest_core::spec::server_config::{ServerConfigProgress, ServerConfigState};
 
 use crate::error::CliError;
 use crate::execute::Executor;

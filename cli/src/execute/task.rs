@@ -5,6 +5,7 @@ use std::time::Duration;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::backup::StoragePermissions;
+use forest_core::diagnosis::suggested_command::quote_if_needed;
 use forest_core::output::PromoteOutput;
 use forest_core::rpc;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
@@ -13,7 +14,6 @@ use forest_core::streams::BalancePlan;
 use forest_core::streams::declared::{DeclarationRefusal, RemovedDeclaration};
 use forest_core::streams::restore::RestoreReport;
 use forest_core::streams::verification::{StreamVerification, VerificationOutcome, VerificationReport};
-use forest_core::suggested_command::quote_if_needed;
 use futures::future::try_join_all;
 
 use crate::config::SpecSource;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::diagnosis::suggested_command::for_node;
 use forest_core::registry::Registry;
 use forest_core::rpc::{AgentRequest, ExportDocument};
 use forest_core::signed_document::SignedForestDocument;
-use forest_core::suggested_command::for_node;
 use schemars::JsonSchema;
 use serde::Serialize;
 

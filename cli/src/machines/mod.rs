@@ -30,7 +30,7 @@ use forest_basics::binary::EngineKind;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::node_key::{NodeKey, NodePublicKey};
+use forest_core::keys::{NodeKey, NodePublicKey};
 use forest_core::registry::Registry;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{AuthorizedKey, HetznerSpec, MachineProviderKind};

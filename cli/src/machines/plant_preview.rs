@@ -2,7 +2,7 @@
 //! machines.
 
 use forest_basics::id::NodeId;
-use forest_core::agent_yaml::OperatorSection;
+use forest_core::node_files::agent_yaml::OperatorSection;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::backup::{BackupAuthor, VerifiedBackup};
 use forest_core::backup_location::BackupId;
+use forest_core::diagnosis::suggested_command::quote_if_needed;
 use forest_core::signed_document::ForestDocument;
 use forest_core::streams::{InventoryStream, StreamInventory, format_name_list};
-use forest_core::suggested_command::quote_if_needed;
 use jiff::Timestamp;
 
 use crate::error::CliError;

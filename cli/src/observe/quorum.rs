@@ -9,7 +9,7 @@ use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_core::diagnosis::LostQuorum;
 use forest_core::health::{HealthCheckName, HealthReport};
-use forest_core::meta_voters::{MetaVoters, Voter, VoterState};
+use forest_core::nats::meta_voters::{MetaVoters, Voter, VoterState};
 use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 
 use crate::error::CliError;

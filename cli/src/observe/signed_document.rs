@@ -226,8 +226,8 @@ impl LocatedForest<'_> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::ca::RootCa;
     use forest_core::keys::OperatorKey;
+    use forest_core::keys::ca::RootCa;
 
     use super::*;
 

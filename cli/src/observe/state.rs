@@ -10,10 +10,10 @@ use forest_basics::version::NatsVersion;
 use forest_core::backup_location::BackupId;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::{HealthCheckName, HealthReport};
-use forest_core::node_key::NodePublicKey;
+use forest_core::keys::NodePublicKey;
 use forest_core::registry::Registry;
-use forest_core::server_config::ServerConfigState;
 use forest_core::signed_document::{ForestDocument, MemberState};
+use forest_core::spec::server_config::ServerConfigState;
 use forest_core::streams::StreamInventory;
 use forest_core::streams::declared::DeclarationPlan;
 

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use forest_basics::binary::Sha256;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::engine_files::EngineFiles;
 use forest_core::health::{GateState, NimsforestRole};
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::engine_files::EngineFiles;
 
 use crate::error::CliError;
 use crate::plan::summary::{ChangeAction, PlannedChange};

@@ -5,9 +5,9 @@
 
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
-use forest_core::account::account_of;
-use forest_core::jetstream_config::StoreSizeLimit;
-use forest_core::server_config::{CheckOptionsOutput, ServerConfig};
+use forest_core::nats::account::account_of;
+use forest_core::nats::jetstream_config::StoreSizeLimit;
+use forest_core::spec::server_config::{CheckOptionsOutput, ServerConfig};
 use forest_core::spec::{AccountSpec, ForestSpec, account_key};
 use forest_core::streams::{
     ConsumerSettings, InventoryStream, NodeStoreUsage, ReplicationState, StreamInventory, format_name_list,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use forest_basics::id::NodeId;
 use forest_basics::version::NatsVersion;
-use forest_core::engine_files::EngineFiles;
 use forest_core::signed_document::UnfinishedRestore;
+use forest_core::spec::engine_files::EngineFiles;
 use serde::{Deserialize, Serialize};
 
 use crate::machines::discovery::OrphanedResource;

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_core::health::HealthReport;
-use forest_core::jetstream_config::JetStreamSection;
-use forest_core::server_config::{ConfiguredServer, ServerConfig};
+use forest_core::nats::jetstream_config::JetStreamSection;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::server_config::{ConfiguredServer, ServerConfig};
 
 use crate::error::CliError;
 use crate::observe::state::{awaits_restart, is_engine_running};

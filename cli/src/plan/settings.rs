@@ -2,8 +2,8 @@
 
 use forest_basics::binary::EngineKind;
 use forest_basics::reason::{HealthStatus, Reason};
-use forest_core::ca::SuppliedCertificate;
 use forest_core::health::{HealthCheckName, HealthReport};
+use forest_core::keys::ca::SuppliedCertificate;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{
     ClientProtocol, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec, SpecDifference,

@@ -11,7 +11,7 @@ use std::path::{Component, Path, PathBuf};
 use forest_basics::env_var;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::engine_files::{EngineFiles, FOREST_YAML};
+use forest_core::spec::engine_files::{EngineFiles, FOREST_YAML};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -19,7 +19,7 @@ use std::net::Ipv4Addr;
 use forest_basics::binary::EngineKind;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
-use forest_core::node_hosts::NodeHosts;
+use forest_core::diagnosis::node_hosts::NodeHosts;
 use forest_core::registry::Registry;
 pub use forest_core::signed_document::ForestLifecycleStatus;
 use forest_core::signed_document::{ForestDocument, Member, MemberState};

@@ -1,7 +1,7 @@
 //! Translates the host that an operator has typed into the name of its node.
 
 use forest_basics::id::ForestId;
-use forest_core::node_hosts::NodeHosts;
+use forest_core::diagnosis::node_hosts::NodeHosts;
 use forest_core::signed_document::ForestDocument;
 
 use super::former_machines::FormerMachines;

@@ -1,8 +1,7 @@
 use std::fs;
 
 use forest_basics::testing::read_sample;
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::{NodeKey, OperatorKey};
 use forest_core::registry::{add_signed_tombstone, add_tombstone, edit_forest};
 use forest_core::signed_document::{Member, Membership, StatementKey};
 use serde_json::{Value, json};

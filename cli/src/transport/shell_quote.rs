@@ -1,7 +1,7 @@
 //! Quoting for remote shell commands. ssh joins its arguments with spaces and the remote root shell splits them again,
 //! so every argument of a remote command must be quoted here.
 
-pub(crate) use forest_core::suggested_command::quote;
+pub(crate) use forest_core::diagnosis::suggested_command::quote;
 
 #[cfg(test)]
 mod tests {

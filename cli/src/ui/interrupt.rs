@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::suggested_command::quote_if_needed;
+use forest_core::diagnosis::suggested_command::quote_if_needed;
 
 use crate::error::CliError;
 

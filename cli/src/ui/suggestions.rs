@@ -1,11 +1,11 @@
 //! Adapts the commands that messages suggest to the operator's command line and to the forest's provider, so that they
-//! work when they are pasted. [`forest_core::suggested_command`] describes how a message marks them.
+//! work when they are pasted. [`forest_core::diagnosis::suggested_command`] describes how a message marks them.
 
 use std::io::{self, IsTerminal as _};
 use std::net::SocketAddr;
 use std::path::Path;
 
-use forest_core::suggested_command::{
+use forest_core::diagnosis::suggested_command::{
     AdaptedCommand, adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, quote_if_needed,
     with_config_option,
 };
@@ -112,7 +112,7 @@ impl SuggestionContext {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::suggested_command::for_node;
+    use forest_core::diagnosis::suggested_command::for_node;
 
     use super::*;
 

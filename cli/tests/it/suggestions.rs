@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use forest_core::suggested_command::quote;
+use forest_core::diagnosis::suggested_command::quote;
 
 use crate::kit::{TempHome, fake_agent_path, run_command};
 use crate::schema::assert_matches_schema;

@@ -21,7 +21,7 @@ fn example_inputs() -> CloudInitInputs {
     CloudInitInputs {
         forest: "grove".parse().expect("a valid id"),
         node: "grove-node-1".parse().expect("a valid id"),
-        operator: Some(forest_core::agent_yaml::OperatorSection {
+        operator: Some(forest_core::node_files::agent_yaml::OperatorSection {
             keys: vec!["OCF4LGJ6RCZ7TFNQ3QVBXAE5HFMUNBP2YWKJDT6EXAMPLEPUBLICKEY2".to_owned()],
             instance: Some("c0ffee0123456789".to_owned()),
             min_counter: None,

@@ -3,7 +3,7 @@
 use forest_basics::binary::EngineKind;
 use forest_basics::secret::Secret;
 use forest_cloud_init::{AgentDownloadSource, CloudInitInputs, EngineInstallSource};
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 
 use super::{download, example_inputs, render};
 

@@ -26,8 +26,8 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use crate::server_config::ServerConfigProgress;
 use crate::signed_document::{DocumentSummary, SignedDocumentVersion};
+use crate::spec::server_config::ServerConfigProgress;
 
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;

@@ -1,39 +1,43 @@
-//! Types and algorithms shared by all of a forest's programs: ids, addresses, the shared registry, node-info.json, the
-//! health report and configuration parsing.
+//! The formats and decisions that forest-agent and morpheus share: what a forest should be, what its nodes report, and
+//! what is wrong with it.
 //!
-//! Only the modules `data_guard`, `http` and `wait`, which the feature `async` enables, use tokio or HTTP. The registry
-//! algorithm accesses files only through the storage backend ([`registry::RegistryBackend`]) that it is given.
+//! | Subject | Modules |
+//! | --- | --- |
+//! | What the operator wants | [`spec`], and the [`signed_document`] that carries it to the nodes |
+//! | The other files on the share | [`registry`], [`cluster_record`], [`operation_lock`] |
+//! | A forest's data | [`streams`], [`backup`], [`backup_location`] |
+//! | The interfaces of a node | [`node_files`], [`health`], [`output`], [`rpc`] |
+//! | Problems and their remedies | [`diagnosis`], [`status_page`] |
+//! | What all of these build on | [`keys`], [`nats`] |
+//!
+//! To get to know the crate, read [`spec::ForestSpec`], [`signed_document`], [`registry::register()`] and
+//! [`diagnosis::diagnose`], in that order. `docs/ARCHITECTURE.md` lists which module may import which.
+//!
+//! # What the crate must not know
+//!
+//! It does not know which program calls it, how a machine is created or reached, or how the share is mounted. It starts
+//! no process and has no NATS client. Callers pass in what they have observed, and act on the result. Only [`backup`] and
+//! [`operation_lock`] access storage, at a place that the caller chooses.
+//!
+//! # Features
+//!
+//! `async` adds `streams::data_guard` and `backup::S3Storage`. Nothing else uses tokio or HTTP.
 
-pub mod account;
-pub mod agent_yaml;
 pub mod backup;
 pub mod backup_location;
-pub mod ca;
 pub mod cluster_record;
-#[cfg(feature = "async")]
-pub mod data_guard;
 pub mod diagnosis;
-pub mod engine_files;
 pub mod health;
-pub mod jetstream_config;
 pub mod keys;
-pub mod meta_voters;
-pub mod nats_monitor;
-pub mod nats_names;
-pub mod node_hosts;
-pub mod node_info;
-pub mod node_key;
+pub mod nats;
+pub mod node_files;
 pub mod operation_lock;
 pub mod output;
 pub mod registry;
 pub mod rpc;
-pub mod seal;
-pub mod server_config;
 pub mod signed_document;
 pub mod spec;
 pub mod status_page;
 pub mod streams;
-pub mod subjects;
-pub mod suggested_command;
 #[doc(hidden)]
 pub mod testing;

@@ -31,14 +31,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackupManifest, StoragePermissions};
 use crate::health::HealthReport;
-use crate::node_key::NodePublicKey;
+use crate::keys::NodePublicKey;
 use crate::output::{
     CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, PinOutput, PromoteOutput, RejoinOutput,
     RemountOutput, SelfReportOutput, UninstallOutput,
 };
-use crate::server_config::CheckOptionsOutput;
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use crate::spec::ForestSpec;
+use crate::spec::server_config::CheckOptionsOutput;
 use crate::streams::declared::{DeclarationPlan, DeclarationRefusal};
 use crate::streams::restore::{RestorePlan, RestoreReport, SnapshotVerification, TransferProgress};
 use crate::streams::sequence_gap::SequenceGap;

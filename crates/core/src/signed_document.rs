@@ -45,10 +45,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
 use crate::backup_location::BucketCredentials;
-use crate::ca::{RootCa, SuppliedCertificate};
-use crate::engine_files::EngineFiles;
+use crate::keys::ca::{RootCa, SuppliedCertificate};
 use crate::keys::{OperatorKey, OperatorPublicKey};
-use crate::nats_names::NatsUserName;
+use crate::nats::names::NatsUserName;
+use crate::spec::engine_files::EngineFiles;
 use crate::spec::{ForestSpec, NotifyUrls};
 
 pub use acknowledgements::AcknowledgedLoss;
@@ -161,7 +161,7 @@ pub struct ForestDocument {
     /// The names of the secrets that the forest no longer has, each with the number of the first node that never had it.
     pub dropped_secrets: BTreeMap<String, u64>,
     /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. morpheus
-    /// defines the format of each section. Agents read only the [hosts](crate::node_hosts), which they display.
+    /// defines the format of each section. Agents read only the [hosts](crate::diagnosis::node_hosts), which they display.
     pub deployment: BTreeMap<String, Value>,
     /// The keys that this version does not know. They are signed again unchanged.
     unknown_keys: Map<String, Value>,

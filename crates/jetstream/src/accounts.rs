@@ -1,11 +1,11 @@
-//! Lets one client reach the streams of every account, by their [qualified names](forest_core::account).
+//! Lets one client reach the streams of every account, by their [qualified names](forest_core::nats::account).
 //!
 //! The system account can list all streams, but can neither read nor change them. The agent therefore has a login in each
 //! account, and a client of the default account connects to the others when it first needs them.
 
 use std::sync::Arc;
 
-use forest_core::account::{DEFAULT_ACCOUNT, split_qualified};
+use forest_core::nats::account::{DEFAULT_ACCOUNT, split_qualified};
 
 use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::{AccountLogins, NatsClient, OtherAccounts};

@@ -1,12 +1,12 @@
 //! JetStream API requests that read and reconfigure the streams and consumers.
 //!
-//! A method that takes the name of a stream accepts a [qualified one](forest_core::account).
+//! A method that takes the name of a stream accepts a [qualified one](forest_core::nats::account).
 
 use std::time::Duration;
 
-use forest_core::account::qualify;
-use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo, JetStreamListPage, StreamConfig, StreamInfo};
-use forest_core::nats_names::NODE_TAG_PREFIX;
+use forest_core::nats::account::qualify;
+use forest_core::nats::monitor::{ConsumerConfig, ConsumerInfo, JetStreamListPage, StreamConfig, StreamInfo};
+use forest_core::nats::names::NODE_TAG_PREFIX;
 use forest_core::streams::replica_count::ReplicaSetting;
 use futures::future::try_join_all;
 use serde::de::DeserializeOwned;

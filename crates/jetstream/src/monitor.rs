@@ -1,11 +1,11 @@
-//! Client for the HTTP monitoring port of nats-server (8222). The responses are in [`forest_core::nats_monitor`].
+//! Client for the HTTP monitoring port of nats-server (8222). The responses are in [`forest_core::nats::monitor`].
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use forest_basics::error::{format_chain, root_cause_message};
 use forest_basics::http::{self, BodyReadError};
-use forest_core::nats_monitor::{
+use forest_core::nats::monitor::{
     Accstatz, Connz, ConnzEntry, Healthz, HealthzDetails, Jsz, Raftz, Routez, StreamDetail, Varz,
 };
 use futures::future::try_join_all;

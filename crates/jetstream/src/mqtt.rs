@@ -7,8 +7,8 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use forest_core::account::{qualify_beside, unqualified};
-use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo};
+use forest_core::nats::account::{qualify_beside, unqualified};
+use forest_core::nats::monitor::{ConsumerConfig, ConsumerInfo};
 use forest_core::streams::{MQTT_RETAINED_STREAM, MqttSessionKind, is_mqtt_retained_feed, is_mqtt_stream};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -22,7 +22,7 @@ use std::time::Duration;
 use async_nats::HeaderMap;
 use async_nats::header::NATS_EXPECTED_LAST_SEQUENCE;
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::{ConsumerInfo, RaftGroup, StreamInfo};
+use forest_core::nats::monitor::{ConsumerInfo, RaftGroup, StreamInfo};
 use forest_core::streams::sequence_gap::{SequenceGap, filler_subject};
 use futures::future::{join_all, try_join_all};
 use serde_json::{Value, json};

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use forest_core::nats_monitor::{StreamInfo, StreamOrigin};
+use forest_core::nats::monitor::{StreamInfo, StreamOrigin};
 use jiff::Timestamp;
 
 use crate::client::NatsClient;

@@ -1,6 +1,6 @@
 //! Reads the fields that a spec can declare from a stream's configuration. The module is pure.
 
-use forest_core::nats_monitor::{StreamConfig, StreamOrigin};
+use forest_core::nats::monitor::{StreamConfig, StreamOrigin};
 use forest_core::spec::{Field, FieldValues, StreamKind};
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forest_basics::version::NatsVersion;
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::{Accstatz, Connz, Jsz, Routez, ServerPingInfo};
+use forest_core::nats::monitor::{Accstatz, Connz, Jsz, Routez, ServerPingInfo};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_core::signed_document::{DocumentSummary, TrustedDocument, document_paths};
 use jiff::Timestamp;
 use rustls::pki_types::pem::PemObject as _;

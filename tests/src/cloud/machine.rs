@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use forest_core::node_key::{NODE_KEY_FILE, NodeKey};
+use forest_core::keys::{NODE_KEY_FILE, NodeKey};
 use serde::Deserialize;
 use tempfile::TempDir;
 

@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_core::registry::Registry;
 use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;

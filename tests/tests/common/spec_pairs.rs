@@ -8,9 +8,9 @@ use std::io::{BufRead as _, Write as _};
 use std::ops::Range;
 use std::process::Stdio;
 
+use forest_core::nats::subjects::subjects_overlap;
 use forest_core::spec::{CONSUMER_FIELDS, ForestSpec, StreamKind};
 use forest_core::streams::declared::RemovedDeclaration;
-use forest_core::subjects::subjects_overlap;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::node::{Node, agent_binary};
 use forest_tests::wait::{wait_for_value, wait_until};

@@ -4,8 +4,8 @@ use std::fs;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use forest_core::ca::{DEFAULT_CERTIFICATE_TTL, ServerCertificate};
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
+use forest_core::keys::ca::{DEFAULT_CERTIFICATE_TTL, ServerCertificate};
 use forest_host::supervisor::ChildCommand;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::node::{Node, node_builder, reserve_address};

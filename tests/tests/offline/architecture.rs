@@ -18,7 +18,7 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
 /// The modules of forest-core that its feature `async` enables.
 const ASYNC_CORE_MODULES: [&str; 4] = [
     "crates/core/src/backup/s3.rs",
-    "crates/core/src/data_guard.rs",
+    "crates/core/src/streams/data_guard.rs",
     "crates/basics/src/http.rs",
     "crates/basics/src/wait.rs",
 ];

@@ -1,7 +1,7 @@
 //! Generates the key tables of the configuration reference, and checks the example files against the JSON schemas.
 
 use forest_basics::yaml::{ConfigFile, ConfigKey, ConfigKeySchema};
-use forest_core::agent_yaml::AgentYaml;
+use forest_core::node_files::agent_yaml::AgentYaml;
 use forest_core::spec::ForestSpec;
 use morpheus::testing::{ConfigYaml, find_schema};
 use serde_json::{Value, json};

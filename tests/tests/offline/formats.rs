@@ -17,9 +17,8 @@ use forest_core::backup::{
 use forest_core::backup_location::BackupId;
 use forest_core::cluster_record::{self, ClusterRecordDocument};
 use forest_core::health::HealthReport;
-use forest_core::keys::OperatorKey;
-use forest_core::node_info;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::{NodeKey, OperatorKey};
+use forest_core::node_files::node_info;
 use forest_core::output::{AgentEventsResponse, CheckStateOutput, LivenessResponse, ReadinessResponse};
 use forest_core::registry::Registry;
 use forest_core::rpc::{AnyAgentRequest, RpcMessage, ShareOverview, ShareRequest};

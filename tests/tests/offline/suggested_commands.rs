@@ -1,6 +1,8 @@
 //! Every command that a message in the source code suggests is accepted by the real command-line parser.
 
-use forest_core::suggested_command::{CommandInText, equivalent_for_unmanaged_forest, find_commands};
+use forest_core::diagnosis::suggested_command::{
+    CommandInText, equivalent_for_unmanaged_forest, find_commands,
+};
 
 use crate::repository::{files, read};
 

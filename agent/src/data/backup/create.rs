@@ -11,8 +11,7 @@ use forest_core::backup::{
     PendingBackup, READ_BACK_TURNS, ReadBack, map_concurrently,
 };
 use forest_core::backup_location::BackupId;
-use forest_core::keys::BackupRecipient;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::{BackupRecipient, NodeKey};
 use forest_core::signed_document::TrustedDocument;
 use forest_jetstream::client::{AccountLogins, NatsClient};
 use forest_jetstream::snapshot::{self, BackupCandidate, CaptureOutcome, ProgressCallback, RangeOptions};

@@ -15,7 +15,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
-use forest_core::server_config::render_entry;
+use forest_core::spec::server_config::render_entry;
 use forest_host::engine_dir::{EngineOwnedDir, FileOwner};
 use forest_jetstream::client::NatsClient;
 use serde::Deserialize;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::wait::Poller;
-use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
-use forest_core::nats_monitor::{ConnectionUsage, HealthzDetails, Jsz, Routez, Varz};
+use forest_core::nats::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
+use forest_core::nats::monitor::{ConnectionUsage, HealthzDetails, Jsz, Routez, Varz};
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{
     AssignedStreams, StreamHealthReport, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,

@@ -4,7 +4,7 @@
 //! `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`). A new leader resumes.
 //! Both 2.12.8 and 2.15.1 are affected.
 
-use forest_core::nats_monitor::StreamInfo;
+use forest_core::nats::monitor::StreamInfo;
 use forest_core::streams::StreamInventory;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;

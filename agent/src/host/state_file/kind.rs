@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use forest_core::node_key::NODE_KEY_FILE;
+use forest_core::keys::NODE_KEY_FILE;
 use forest_host::instance_id::INSTANCE_ID_FILE;
 use forest_host::supervisor::{LOG_DIR, PID_RECORDS_FILE};
 

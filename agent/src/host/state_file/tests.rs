@@ -82,7 +82,7 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
         "nats-server.tls.json",
         r#"{"sha256":"07f1"}"#,
     );
-    assert_round_trip::<forest_core::server_config::StartOnlyOptions>(
+    assert_round_trip::<forest_core::spec::server_config::StartOnlyOptions>(
         "nats-server.options.json",
         r#"{"digests":{"max_pending":"07f1"},"mapped_subjects":["orders.new"]}"#,
     );

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::nats_names::NODE_TAG_PREFIX;
+use forest_core::nats::names::NODE_TAG_PREFIX;
 use forest_core::streams::{
     CopyProgress, InventoryCompleteness, InventoryStream, StreamInventory, format_name_list,
 };

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use forest_core::cluster_record::{LeavingNode, NodeLeaveStage, SharedClusterRecord};
-use forest_core::meta_voters::MetaVoters;
+use forest_core::nats::meta_voters::MetaVoters;
 use forest_jetstream::system::MetaGroup;
 
 use crate::membership::plan::{MIN_NODES_WITHOUT_WITNESS, remaining_nodes};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::StreamState;
+use forest_core::nats::monitor::StreamState;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::nats_monitor::MetaCluster;
+use forest_core::nats::monitor::MetaCluster;
 use forest_jetstream::system::{MetaGroup, MetaGroupMember};
 
 use super::*;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use forest_basics::id::NodeId;
 use forest_basics::platform::proc;
-use forest_core::nats_monitor::{Healthz, Varz};
+use forest_core::nats::monitor::{Healthz, Varz};
 use forest_jetstream::client::{CachedNatsClient, NatsClient, PubSubRoundTripResult};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::liveness::{self, PortProbeResult};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::nats_monitor::ConnzEntry;
+use forest_core::nats::monitor::ConnzEntry;
 use forest_jetstream::client::AGENT_CLIENT_NAME;
 use forest_jetstream::monitor::MonitoringClient;
 

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forest_core::nats_monitor::{Connz, Routez};
+use forest_core::nats::monitor::{Connz, Routez};
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::system;

@@ -12,8 +12,8 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use forest_basics::clock_skew::ClockSkew;
-use forest_core::ca::skew_invalidates_certificates;
-use forest_core::nats_monitor::Routez;
+use forest_core::keys::ca::skew_invalidates_certificates;
+use forest_core::nats::monitor::Routez;
 use forest_core::registry::RegisteredNode;
 use futures::FutureExt as _;
 use futures::future::join_all;

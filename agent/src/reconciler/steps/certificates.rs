@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::registry::MAX_SOURCE_ADDRESSES;
-use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::server_config::ConfiguredServer;
 use futures::future::join_all;
 use jiff::Timestamp;
 

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::node_key::{NodeKey, NodePublicKey};
+use forest_core::keys::{NodeKey, NodePublicKey};
 use forest_core::registry::Registry;
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
 use forest_shared_file::{FileReadError, FileUpdateOptions, FileUpdateOutcome, SharedFile as _};

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::node_key::{NodeKey, NodePublicKey};
+use forest_core::keys::{NodeKey, NodePublicKey};
 use forest_core::signed_document::{
     DocumentRejection, SignedDocumentVersion, SignedForestDocument, TrustedDocument,
 };

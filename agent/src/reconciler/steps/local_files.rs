@@ -7,7 +7,7 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
-use forest_core::node_info::{self, NodeInfoFileError};
+use forest_core::node_files::node_info::{self, NodeInfoFileError};
 use forest_host::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
 
 use super::blocking::{ensure_dir_creatable, run_blocking};

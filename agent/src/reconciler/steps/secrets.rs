@@ -8,8 +8,8 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::account::DEFAULT_ACCOUNT;
 use forest_core::cluster_record::{self, ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
+use forest_core::nats::account::DEFAULT_ACCOUNT;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
 use forest_shared_file::{

@@ -12,7 +12,7 @@
 use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::node_key::{NodeKey, NodePublicKey};
+use forest_core::keys::{NodeKey, NodePublicKey};
 use forest_core::signed_document::{
     DocumentRejection, ForestDocument, OperatorPins, SignedForestDocument, TrustedDocument, document_paths,
 };

@@ -8,7 +8,7 @@ use std::time::Instant;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
-use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildProcessControlRequest;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::peer_remove::PeerRemover;

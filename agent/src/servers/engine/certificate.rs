@@ -8,9 +8,9 @@ use forest_basics::binary::Sha256;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::time::rfc3339;
-use forest_core::ca::{RootCa, ValidityPeriod, common_server_name};
 use forest_core::health::CertificateReport;
-use forest_core::node_key::{NodeKey, NodePublicKey};
+use forest_core::keys::ca::{RootCa, ValidityPeriod, common_server_name};
+use forest_core::keys::{NodeKey, NodePublicKey};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::atomic_file::create_private_dir;
 use forest_host::service_user::ServiceUser;
 

@@ -9,7 +9,7 @@ use std::{fs, io};
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::engine_files::EngineFiles;
+use forest_core::spec::engine_files::EngineFiles;
 use forest_host::atomic_file::allow_traversal;
 use forest_host::engine_dir::if_exists;
 

@@ -7,7 +7,7 @@ use forest_basics::env_var;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::engine_files::EngineFiles;
+use forest_core::spec::engine_files::EngineFiles;
 use forest_host::atomic_file::read_secret_file;
 use forest_host::supervisor::ChildCommand;
 

@@ -17,11 +17,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use forest_basics::binary::Sha256;
-use forest_core::account::SYSTEM_ACCOUNT;
-use forest_core::nats_names::NODE_TAG_PREFIX;
-use forest_core::node_key::NodeKey;
-use forest_core::server_config::{ResolvedServerOptions, render_entry};
+use forest_core::keys::NodeKey;
+use forest_core::nats::account::SYSTEM_ACCOUNT;
+use forest_core::nats::names::NODE_TAG_PREFIX;
 use forest_core::signed_document::ExternalClientSettings;
+use forest_core::spec::server_config::{ResolvedServerOptions, render_entry};
 use forest_jetstream::api::node_tag;
 use serde_json::{Map, Value};
 
@@ -34,7 +34,7 @@ use crate::servers::engine::store::options::JetStreamStoreOptions;
 use crate::servers::engine::store::options_file::{STORE_OPTIONS_FILE_NAME, store_option_lines};
 use crate::servers::engine::tls_files::ServerTlsFiles;
 
-pub(crate) use forest_core::server_config::quote;
+pub(crate) use forest_core::spec::server_config::quote;
 
 pub use self::permissions::IngressSubjectRules;
 

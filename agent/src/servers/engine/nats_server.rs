@@ -15,7 +15,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
-use forest_core::server_config::{ConfiguredServer, describe_rejection};
+use forest_core::spec::server_config::{ConfiguredServer, describe_rejection};
 use forest_host::service_user::ServiceUser;
 use forest_host::supervisor::{ChildCommand, PreStartHook, RetainedLogLine};
 use tokio::process::Command as Process;

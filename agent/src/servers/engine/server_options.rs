@@ -11,8 +11,8 @@ use std::path::Path;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::jetstream_config::JetStreamSection;
-use forest_core::server_config::{
+use forest_core::nats::jetstream_config::JetStreamSection;
+use forest_core::spec::server_config::{
     ConfiguredServer, InvalidServerOptions, ResolvedServerOptions, ServerConfig, StartOnlyOptions,
     mask_secrets,
 };

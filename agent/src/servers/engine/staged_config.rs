@@ -12,7 +12,7 @@ use std::path::Path;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::engine_dir::if_exists;
 use forest_host::supervisor::PreStartHook;
 

@@ -16,9 +16,9 @@ use std::path::PathBuf;
 use forest_basics::binary::Sha256;
 use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
-use forest_core::account::SYSTEM_ACCOUNT;
-use forest_core::node_key::{NodeKey, NodePublicKey};
-use forest_core::server_config::ConfiguredServer;
+use forest_core::keys::{NodeKey, NodePublicKey};
+use forest_core::nats::account::SYSTEM_ACCOUNT;
+use forest_core::spec::server_config::ConfiguredServer;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;

@@ -6,7 +6,7 @@ use forest_core::health::HealthCheckName::{
     self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted,
 };
 use forest_core::health::{GateState, NimsforestRole};
-use forest_core::nats_monitor::Varz;
+use forest_core::nats::monitor::Varz;
 use forest_core::streams::{InventoryCompleteness, RemedyFacts, StreamProblem};
 
 use super::*;

@@ -192,7 +192,7 @@ fn round_to_tenths(value: f64) -> f64 {
 mod tests {
     use forest_basics::reason::Reason;
     use forest_core::health::HealthCheckName;
-    use forest_core::nats_monitor::Varz;
+    use forest_core::nats::monitor::Varz;
 
     use super::*;
     use crate::transport::probe::samples::{healthy_probe, report_mut};

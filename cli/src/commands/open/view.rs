@@ -3,8 +3,9 @@
 use forest_basics::size::format_bytes;
 use forest_basics::time::format_duration;
 use forest_core::backup::BackupSummary;
+use forest_core::diagnosis::node_hosts::NodeHosts;
+use forest_core::diagnosis::suggested_command::for_node;
 use forest_core::diagnosis::{ForestState, diagnose};
-use forest_core::node_hosts::NodeHosts;
 use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::status_page::widgets::{
     MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel, seconds_since,
@@ -14,7 +15,6 @@ use forest_core::streams::{
     DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamHealthReport, StreamInventory,
     StreamProblem, format_name_list,
 };
-use forest_core::suggested_command::for_node;
 use jiff::Timestamp;
 use maud::{Markup, html};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use forest_basics::id::NodeId;
-use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::server_config::ServerConfig;
 use forest_core::spec::{BackupSpec, ClientProtocol};
 use schemars::JsonSchema;
 use serde::Serialize;

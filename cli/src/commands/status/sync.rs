@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use forest_core::health::NimsforestRole;
-use forest_core::jetstream_config::JetStreamSyncPolicy;
+use forest_core::nats::jetstream_config::JetStreamSyncPolicy;
 
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;

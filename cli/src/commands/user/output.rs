@@ -1,6 +1,6 @@
 //! The machine-readable output of the `user` subcommands.
 
-use forest_core::nats_names::PublicNkey;
+use forest_core::nats::names::PublicNkey;
 use forest_core::signed_document::ExternalNatsUser;
 use forest_core::spec::{SubjectPermissions, UserSpec};
 use schemars::JsonSchema;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use clap::Args;
-use forest_core::account::DEFAULT_ACCOUNT;
-use forest_core::nats_names::{InboxPrefix, NatsSubject, PublicNkey};
+use forest_core::nats::account::DEFAULT_ACCOUNT;
+use forest_core::nats::names::{InboxPrefix, NatsSubject, PublicNkey};
 use forest_core::signed_document::ExternalNatsUser;
 use forest_core::spec::{
     BucketAccess, BucketName, ConsumerGrant, ForestSpec, SubjectRules, SubscriptionSubject, UserProtocol,

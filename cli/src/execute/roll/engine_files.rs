@@ -6,7 +6,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::rpc::Restart;
-use forest_core::server_config::ServerConfigState;
+use forest_core::spec::server_config::ServerConfigState;
 
 use crate::error::CliError;
 use crate::execute::{Executor, OperationError};
@@ -135,8 +135,8 @@ fn failed_start_error(node: &NodeId, cause: &str) -> OperationError {
 #[cfg(test)]
 mod tests {
     use forest_core::health::NimsforestStartResult;
-    use forest_core::server_config::ServerConfigProgress;
     use forest_core::signed_document::SignedDocumentVersion;
+    use forest_core::spec::server_config::ServerConfigProgress;
 
     use super::*;
     use crate::observe::readiness::tests::passing_report;

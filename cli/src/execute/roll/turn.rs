@@ -8,7 +8,7 @@ use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::wait::Poller;
 use forest_core::health::{GateState, HealthCheckName, HealthReport, ReportedHealthCheckResult};
 use forest_core::rpc;
-use forest_core::server_config::ServerConfigState;
+use forest_core::spec::server_config::ServerConfigState;
 use tokio::time::Instant;
 
 use crate::error::CliError;

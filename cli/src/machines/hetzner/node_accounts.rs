@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_core::output::RemountOutput;
 use forest_core::rpc::{CheckState, Remount};
 use forest_hetzner::subaccounts::StorageBoxSubaccount;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use forest_basics::id::NodeId;
-use forest_core::node_key::{NodeKey, NodePublicKey};
+use forest_core::keys::{NodeKey, NodePublicKey};
 use forest_core::signed_document::ForestDocument;
 use forest_hetzner::types::CloudServer;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use forest_basics::reason::Reason;
+use forest_core::diagnosis::suggested_command::quote_if_needed;
 use forest_core::spec::AuthorizedKey;
-use forest_core::suggested_command::quote_if_needed;
 use tokio::process::Command;
 
 use super::create::plan::SshPublicKey;

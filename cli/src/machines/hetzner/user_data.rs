@@ -7,7 +7,7 @@ use forest_basics::secret::Secret;
 use forest_cloud_init::{
     AgentDownloadSource, CloudInitInputs, EngineInstallSource, ShareSourceAndCredentials,
 };
-use forest_core::agent_yaml::OperatorSection;
+use forest_core::node_files::agent_yaml::OperatorSection;
 use forest_webdav::WebDavRegistryUrl;
 
 use super::artifacts::{SHARE_BIN_DIR, mounted_bin_dir};

@@ -4,10 +4,10 @@ use std::fs;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::agent_yaml::{
+use forest_core::keys::{NODE_KEY_FILE, NodeKey, NodePublicKey};
+use forest_core::node_files::agent_yaml::{
     AgentYaml, EngineSection, FirewallSection, ListenSection, StandbyServerSection,
 };
-use forest_core::node_key::{NODE_KEY_FILE, NodeKey, NodePublicKey};
 use forest_core::signed_document::OperatorPins;
 
 use super::layout::{LocalForestDirLayout, LocalForestNodeDir};

@@ -1,6 +1,6 @@
 //! Checks the operator's setup for the SSH provider.
 
-use forest_core::suggested_command::fill_placeholder;
+use forest_core::diagnosis::suggested_command::fill_placeholder;
 
 use super::share;
 use crate::config::CliConfig;

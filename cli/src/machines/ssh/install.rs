@@ -2,8 +2,10 @@
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::agent_yaml::{AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSection, ShareSection};
-use forest_core::node_key::NodePublicKey;
+use forest_core::keys::NodePublicKey;
+use forest_core::node_files::agent_yaml::{
+    AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSection, ShareSection,
+};
 use forest_core::rpc::{AgentRequest, CheckState, Install, SUBCOMMAND, ShowKey, Uninstall};
 
 use super::connection::SshConnection;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::node_hosts::SSH_INVENTORY_SECTION;
+use forest_core::diagnosis::node_hosts::SSH_INVENTORY_SECTION;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
 use serde::{Deserialize, Serialize};

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
-use forest_core::node_hosts::NodeHosts;
+use forest_core::diagnosis::node_hosts::NodeHosts;
 use forest_core::spec::MachineSpec;
 
 use super::facts::{FoundStore, InstalledAgentConfig, OwningNode};

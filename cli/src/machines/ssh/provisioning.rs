@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use async_trait::async_trait;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
-use forest_core::agent_yaml::{AgentYaml, OperatorSection};
+use forest_core::node_files::agent_yaml::{AgentYaml, OperatorSection};
 use forest_core::registry::Registry;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineSpec;

@@ -5,11 +5,10 @@ use std::sync::LazyLock;
 
 use forest_basics::id::NodeId;
 use forest_core::health::{HealthReport, JetStreamUsageReport};
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::{NodeKey, NodePublicKey};
-use forest_core::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
+use forest_core::keys::{NodeKey, NodePublicKey, OperatorKey};
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, Membership};
 use forest_core::spec::ForestSpec;
+use forest_core::spec::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
 
 use crate::error::CliError;
 use crate::machines::{MachineDrift, NodeMachine};

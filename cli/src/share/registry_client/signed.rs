@@ -19,9 +19,8 @@ use forest_basics::binary::Sha256;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::backup::BackupTrust;
-use forest_core::ca::RootCa;
-use forest_core::keys::{OperatorKey, OperatorPublicKey};
-use forest_core::node_key::NodePublicKey;
+use forest_core::keys::ca::RootCa;
+use forest_core::keys::{NodePublicKey, OperatorKey, OperatorPublicKey};
 use forest_core::signed_document::{
     self, AcknowledgedLoss, AdmissionError, DocumentRejection, ForestDocument, OperationRecord, OperatorPins,
     RECORD_DIR, SignedForestDocument, TrustedDocument,

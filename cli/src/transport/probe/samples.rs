@@ -5,7 +5,7 @@ use forest_basics::reason::HealthStatus::{self, Fail, Warn};
 use forest_basics::reason::Reason;
 use forest_core::health::HealthCheckName::{self, EngineProcess, NatsJetstream, NatsServer};
 use forest_core::health::HealthReport;
-use forest_core::nats_monitor::Varz;
+use forest_core::nats::monitor::Varz;
 use serde_json::json;
 
 use super::{FetchedAgentHealthReport, NodeProbeAddress, NodeProbeError, NodeProbeResult};

@@ -1,6 +1,6 @@
 //! The encryption of backups with [age](https://age-encryption.org/v1).
 //!
-//! Every operator key [doubles as an age key](crate::seal), so the signed document already says who may read a backup.
+//! Every operator key [doubles as an age key](crate::keys::seal), so the signed document already says who may read a backup.
 //!
 //! Each snapshot, and each of its ranges, is also encrypted to a random key of its own, which the manifest holds in
 //! encrypted form. For a restore, morpheus decrypts those keys and gives them to a node, which can then read this snapshot
@@ -25,8 +25,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{BackedUpStream, MessageRange, StoredRange};
 use crate::backup_location::BackupId;
+use crate::keys::seal::UnsealingKey;
 use crate::keys::{BackupRecipient, OperatorKey};
-use crate::seal::UnsealingKey;
 
 /// Maximum size of a snapshot's key together with the text that binds it to the snapshot.
 const MAX_BOUND_KEY_BYTES: usize = 4096;

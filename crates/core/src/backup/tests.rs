@@ -14,9 +14,8 @@ use proptest::prelude::*;
 use super::retention::expired_backups;
 use super::*;
 use crate::backup_location::BackupId;
-use crate::ca::RootCa;
-use crate::keys::OperatorKey;
-use crate::node_key::NodeKey;
+use crate::keys::ca::RootCa;
+use crate::keys::{NodeKey, OperatorKey};
 use crate::signed_document::ForestDocument;
 
 static OPERATOR: LazyLock<OperatorKey> = LazyLock::new(|| OperatorKey::generate().unwrap());

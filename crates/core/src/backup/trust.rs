@@ -18,8 +18,7 @@ use serde_json::{Value, json};
 
 use super::{BackupManifest, BackupRepository, BackupStorage, DigestingWriter};
 use crate::backup_location::BackupId;
-use crate::keys::OperatorPublicKey;
-use crate::node_key::NodeKey;
+use crate::keys::{NodeKey, OperatorPublicKey};
 use crate::signed_document::{
     DocumentRejection, ForestDocument, OperatorPins, SignedForestDocument, StatementAuthor, StatementKey,
     StatementKind, TrustedDocument,

@@ -7,12 +7,12 @@ use forest_basics::sanitize;
 
 use super::outage::describe_outage;
 use super::{ForestState, Problem, ProblemSubject, Remedy, Symptom};
+use crate::diagnosis::suggested_command::for_node;
 use crate::health::HealthCheckName::{
     self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, PeersReachable, RegistryEntry,
     ShareMounted,
 };
 use crate::health::{AgentStep, GateState, HealthReport, ReconcileStepName};
-use crate::suggested_command::for_node;
 
 /// A check that does not pass, and that no other check of its node explains.
 struct RootCheck {

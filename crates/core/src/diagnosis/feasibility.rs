@@ -5,7 +5,7 @@ use forest_basics::reason::Reason;
 use super::operations::repair;
 use super::remedy::RemedyImpact;
 use super::{ForestState, MachineState, Problem, ProblemSubject, RemedyAction};
-use crate::suggested_command::{adapt_commands, equivalent_for_unmanaged_forest};
+use crate::diagnosis::suggested_command::{adapt_commands, equivalent_for_unmanaged_forest};
 
 pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
     let repair = repair(state);

@@ -1,7 +1,7 @@
 //! The voters that remain after the loss of the quorum, and the ways out that they leave.
 
 use super::{Remedy, RemedyAction};
-use crate::node_hosts::NodeHosts;
+use crate::diagnosis::node_hosts::NodeHosts;
 
 /// The voters of a forest that has too few stores left for a quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]

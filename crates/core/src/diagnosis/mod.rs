@@ -14,6 +14,7 @@ mod checks;
 mod feasibility;
 mod liveness;
 mod lost_quorum;
+pub mod node_hosts;
 mod nodes;
 mod operations;
 mod outage;
@@ -22,6 +23,7 @@ mod quorum;
 mod remedy;
 mod state;
 mod streams;
+pub mod suggested_command;
 mod upkeep;
 mod waiting;
 

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Remedy;
-use crate::node_hosts::NodeHosts;
+use crate::diagnosis::node_hosts::NodeHosts;
 use crate::streams::{StreamProblem, format_name_list};
 
 /// The part of a forest that has a problem.

@@ -4,7 +4,7 @@ use forest_basics::reason::Reason;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::suggested_command::{fill_placeholder, find_commands, quote_if_needed};
+use crate::diagnosis::suggested_command::{fill_placeholder, find_commands, quote_if_needed};
 
 /// An argument of a command that the operator must replace.
 struct Placeholder {

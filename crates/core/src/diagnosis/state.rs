@@ -4,9 +4,9 @@ use forest_basics::reason::{HealthStatus, Reason};
 use jiff::Timestamp;
 
 use super::{LostQuorum, NodeLiveness, NodeObservation, Problem, Remedy, RemedyAction};
+use crate::diagnosis::node_hosts::NodeHosts;
 use crate::health::{HealthCheckName, HealthReport, PeerConnectivityReport};
-use crate::meta_voters::{MetaVoters, Voter, VoterState};
-use crate::node_hosts::NodeHosts;
+use crate::nats::meta_voters::{MetaVoters, Voter, VoterState};
 use crate::signed_document::{ForestDocument, Member, MemberState};
 use crate::spec::MachineProviderKind;
 use crate::streams::StreamHealthReport;

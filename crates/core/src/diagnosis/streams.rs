@@ -3,11 +3,11 @@
 use forest_basics::reason::{HealthStatus, Reason};
 
 use super::{Remedy, RemedyAction};
-use crate::account::unqualified;
+use crate::diagnosis::suggested_command::{adapt_to_account, fill_placeholder};
 use crate::health::HealthReport;
+use crate::nats::account::unqualified;
 use crate::streams::counts::{INGRESS_MAX_CONNECTIONS, MAX_CONNECTIONS, MAX_CONSUMERS, MAX_MSGS};
 use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count, is_mqtt_stream};
-use crate::suggested_command::{adapt_to_account, fill_placeholder};
 
 /// Maximum number of names in a description.
 pub(super) const MAX_DESCRIBED_NAMES: usize = 3;
@@ -251,7 +251,7 @@ impl StreamProblem {
             Reason::OriginFailing => match &facts.missing_import_from {
                 Some(exporter) => apply_after(&format!(
                     "export the service $JS.FC.> from account {exporter} and import it in account {}",
-                    crate::account::account_of(first.unwrap_or_default())
+                    crate::nats::account::account_of(first.unwrap_or_default())
                 )),
                 None => manual(reason.remedy()),
             },

@@ -7,7 +7,7 @@ use forest_basics::serde_as_text;
 use nkeys::{KeyPair, KeyPairType};
 use zeroize::Zeroizing;
 
-use crate::seal::{self, UnsealingKey};
+use crate::keys::seal::{self, UnsealingKey};
 
 /// Error returned for text that is not an operator key. It never contains the text, which may be a seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

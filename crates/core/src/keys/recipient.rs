@@ -12,7 +12,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
 use super::OperatorPublicKey;
-use crate::seal;
+use crate::keys::seal;
 
 /// A public key to which backups are encrypted, written as `age1…`.
 #[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]

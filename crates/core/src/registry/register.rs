@@ -24,7 +24,7 @@ use super::model::{
 };
 use super::source_addresses;
 use super::statements::SIGNATURE_KEY;
-use crate::node_key::NodeKey;
+use crate::keys::NodeKey;
 use crate::signed_document::{ForestDocument, StatementSignature};
 
 /// Maximum number of conflicting registry entries to probe for a live node at a time. Each probe opens a connection.

@@ -15,7 +15,7 @@ use super::model::{
     CLONE_ADDRESS_KEY, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, Registry, RegistryNodeEntry, ensure_object,
 };
 use super::source_addresses::ADDRESSES_KEY;
-use crate::node_key::NodeKey;
+use crate::keys::NodeKey;
 use crate::signed_document::{ForestDocument, StatementKey, StatementKind, StatementSignature};
 
 /// Metadata key of an entry's signature.

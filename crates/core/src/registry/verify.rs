@@ -13,7 +13,7 @@ use super::model::{Registry, RegistryNodeEntry, display_key, ensure_object};
 use super::statements::{
     REMOVED_KEY, SIGNATURE_KEY, SIGNED_METADATA_KEYS, SignedTombstone, TOMBSTONES_KEY, tombstone_content,
 };
-use crate::node_key::NodePublicKey;
+use crate::keys::NodePublicKey;
 use crate::signed_document::{ForestDocument, StatementAuthor, StatementKind};
 
 /// Stands for the time of removal of a former member that has no signed tombstone.

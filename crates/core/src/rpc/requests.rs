@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackedUpStream, BackupIdentity};
 use crate::backup_location::{BackupId, BucketAccess};
-use crate::server_config::ServerConfig;
 use crate::signed_document::{OperatorPins, SignedForestDocument};
 use crate::spec::ForestSpec;
+use crate::spec::server_config::ServerConfig;
 use crate::streams::DataSafetyPlan;
 use crate::streams::declared::RemovedDeclaration;
 

@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::{ForestDocument, ForestLifecycleStatus, Member, MemberState};
-use crate::ca::{CertificateError, RootCa};
-use crate::node_key::NodePublicKey;
+use crate::keys::NodePublicKey;
+use crate::keys::ca::{CertificateError, RootCa};
 
 /// A key that was a member's. It is kept so that the node's backups can still be verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

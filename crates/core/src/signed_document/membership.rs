@@ -9,7 +9,7 @@
 use forest_basics::id::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::node_key::NodePublicKey;
+use crate::keys::NodePublicKey;
 
 /// The members and the status of a forest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

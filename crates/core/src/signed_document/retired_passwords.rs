@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::ForestDocument;
-use crate::nats_names::NatsUserName;
+use crate::nats::names::NatsUserName;
 
 const MAX_PER_USER: usize = 5;
 /// Limits what removed users leave in the document, which every node keeps reading.

@@ -16,10 +16,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{ForestDocument, ServerConfigRollout, TrustedDocument, canonical_json};
-use crate::engine_files::EngineFiles;
-use crate::keys::{OperatorKey, OperatorPublicKey};
-use crate::node_key::NodePublicKey;
-use crate::seal::{self, UnsealingKey};
+use crate::keys::seal::{self, UnsealingKey};
+use crate::keys::{NodePublicKey, OperatorKey, OperatorPublicKey};
+use crate::spec::engine_files::EngineFiles;
 use crate::spec::{NotifySpec, ServerOptions};
 
 /// The text inside a sealed part.

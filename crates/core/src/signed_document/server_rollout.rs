@@ -7,7 +7,7 @@ use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 
 use super::ForestDocument;
-use crate::server_config::{ServerConfig, deserialize_secrets, serialize_secrets};
+use crate::spec::server_config::{ServerConfig, deserialize_secrets, serialize_secrets};
 
 /// The part of the signed document that complements the spec's `server` and `jetstream` sections.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +108,7 @@ impl ForestDocument {
         }
     }
 
-    /// Returns the [encryption digest](crate::server_config::ResolvedServerOptions::encryption_digest) of every store
+    /// Returns the [encryption digest](crate::spec::server_config::ResolvedServerOptions::encryption_digest) of every store
     /// that may be encrypted.
     #[must_use]
     pub fn store_encryption_digests(&self) -> BTreeSet<String> {

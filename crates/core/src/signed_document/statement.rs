@@ -15,8 +15,7 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::{ForestDocument, canonical_json};
-use crate::keys::OperatorKey;
-use crate::node_key::NodeKey;
+use crate::keys::{NodeKey, OperatorKey};
 
 /// Precedes the signed bytes, so that the signature is valid for no other purpose.
 const SIGNATURE_CONTEXT: &str = "forest statement 1\n";

@@ -1,8 +1,7 @@
 use jiff::Timestamp;
 
 use super::*;
-use crate::keys::InvalidOperatorKey;
-use crate::node_key::NodeKey;
+use crate::keys::{InvalidOperatorKey, NodeKey};
 
 fn grove() -> ForestId {
     "grove".parse().unwrap()

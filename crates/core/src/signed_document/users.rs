@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::{ClosedPorts, ForestDocument};
-use crate::ca::SuppliedCertificate;
-use crate::nats_names::{InboxPrefix, NatsUserName, PublicNkey};
+use crate::keys::ca::SuppliedCertificate;
+use crate::nats::names::{InboxPrefix, NatsUserName, PublicNkey};
 use crate::spec::{ANY_NETWORK, AccountSpec, ClientProtocol, ForestSpec, SubjectPermissions, UserSpec};
 
 /// What the servers need in order to authenticate a user, besides the keys in the spec. It does not let anyone log in.

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::account::DEFAULT_ACCOUNT;
+use crate::nats::account::DEFAULT_ACCOUNT;
 use crate::spec::InvalidSpecValue;
 
 /// Maximum length of an account name, which becomes the name of a directory in the store.

@@ -13,8 +13,8 @@ use super::fields::FieldKind::{self, Choice, Flag, Limit, List, Section, Size, S
 use super::fields::{Field, FieldValues, section_schema, to_schema};
 use super::streams::{self, StreamKind, StreamSpec, StreamSpecs};
 use super::{ConsumerGrant, ForestSpec, SpecDifference, UserSpec, is_default};
-use crate::account::{DEFAULT_ACCOUNT, qualify};
-use crate::nats_names::NatsUserName;
+use crate::nats::account::{DEFAULT_ACCOUNT, qualify};
+use crate::nats::names::NatsUserName;
 
 const LIMIT_FIELDS: &[Field] = &[
     Field::new(
@@ -105,7 +105,7 @@ pub struct DeclaredStream<'a> {
 }
 
 impl DeclaredStream<'_> {
-    /// Returns the [qualified name](crate::account) of the stream that holds the object.
+    /// Returns the [qualified name](crate::nats::account) of the stream that holds the object.
     #[must_use]
     pub fn stream_name(&self) -> String {
         qualify(self.account, &self.kind.stream_name(self.name))

@@ -3,10 +3,10 @@
 //! nats-server accepts many updates that do damage later, so each field must name one of the rules in this module. The
 //! effects were measured with 2.12.8 and 2.15.1, or follow from `updateWithAdvisory` and `updateConfig` in its source.
 
+use UpdateEffect::{ActsLater, Fixed, Harmless, InterruptsClients, LosesMessages};
 use serde_json::Value;
 
-use crate::subjects::all_covered;
-use UpdateEffect::{ActsLater, Fixed, Harmless, InterruptsClients, LosesMessages};
+use crate::nats::subjects::all_covered;
 
 /// The effect of an update. A text explains it to the operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 use super::Interval;
 use super::effects::{FieldUpdate, UpdateEffect, UpdateRule};
 use super::values::{DURATION_UNITS, SIZE_UNITS, format_in_units, format_value, parse_bytes, parse_nanos};
-use crate::nats_names::NatsSubject;
+use crate::nats::names::NatsSubject;
 
 /// The prefixes of the metadata keys that the server and the agents maintain.
 const RESERVED_METADATA_PREFIXES: [&str; 2] = ["_nats.", "forest."];

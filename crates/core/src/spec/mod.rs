@@ -18,6 +18,7 @@ mod clients;
 mod diff;
 mod effects;
 mod engine;
+pub mod engine_files;
 mod fields;
 mod hetzner;
 mod interval;
@@ -27,6 +28,7 @@ mod networks;
 mod pitfalls;
 mod ports;
 mod server;
+pub mod server_config;
 mod ssh_key;
 mod streams;
 /// Error returned for a name or a keyword that a spec does not allow. It says what is expected.
@@ -49,8 +51,8 @@ use forest_basics::yaml::{ConfigField, ConfigFile, ConfigProblem, raw};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::jetstream_config::JetStreamSection;
 use crate::keys::OperatorPublicKey;
+use crate::nats::jetstream_config::JetStreamSection;
 use crate::spec::account_name::AccountName;
 
 pub use accounts::{AccountSpec, DeclaredStream, account_key};

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::server::{check_secret_reference, secret_name};
 use super::{BucketName, is_default};
-use crate::nats_names::{InboxPrefix, NatsSubject, PublicNkey};
+use crate::nats::names::{InboxPrefix, NatsSubject, PublicNkey};
 use crate::spec::InvalidSpecValue;
 
 pub use permissions::{BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject};

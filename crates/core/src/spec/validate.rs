@@ -9,9 +9,9 @@ use forest_basics::yaml::{ConfigField, ConfigProblem};
 
 use super::accounts::SHARING_KINDS;
 use super::{ClientProtocol, FieldValues, ForestSpec, MAX_NODES, MachineProviderKind, account_key};
-use crate::account::DEFAULT_ACCOUNT;
-use crate::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
-use crate::subjects::{subject_covers, subjects_overlap};
+use crate::nats::account::DEFAULT_ACCOUNT;
+use crate::nats::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
+use crate::nats::subjects::{subject_covers, subjects_overlap};
 
 /// Returns the first contradiction in `spec`, at the position that its key has in the file's `root` mapping.
 pub(super) fn check_combinations(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {

@@ -3,7 +3,7 @@
 use jiff::{Span, SpanRelativeTo};
 use serde_json::Value;
 
-use crate::jetstream_config::parse_size;
+use crate::nats::jetstream_config::parse_size;
 
 /// The units of a duration in nanoseconds, the largest first.
 pub(super) const DURATION_UNITS: [(&str, i64); 7] = [

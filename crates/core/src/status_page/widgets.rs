@@ -88,7 +88,7 @@ pub fn render_panel(id: &str, title: &str, summary: &str, body: &Markup) -> Mark
 /// Renders messages in which backticks enclose commands.
 #[derive(Clone, Copy)]
 pub struct MessageRenderer<'a> {
-    /// Completes the [suggested commands](crate::suggested_command) in a message, so that the viewer can paste them.
+    /// Completes the [suggested commands](crate::diagnosis::suggested_command) in a message, so that the viewer can paste them.
     /// The second argument is the node that wrote the message, if one did.
     pub adapt: &'a dyn Fn(&str, Option<&str>) -> String,
 }

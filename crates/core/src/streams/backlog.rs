@@ -23,8 +23,8 @@ use super::{
     InventoryCompleteness, InventoryConsumer, InventoryStream, NIMSFOREST_STREAMS, StreamInventory,
     StreamServerResponses, is_mqtt_stream,
 };
-use crate::account::qualify_beside;
-use crate::nats_monitor::{ConsumerInfo, JetStreamMetadata, StreamDetail};
+use crate::nats::account::qualify_beside;
+use crate::nats::monitor::{ConsumerInfo, JetStreamMetadata, StreamDetail};
 use crate::spec::{ForestSpec, Interval, STUCK_AFTER_KEY};
 
 const DEFAULT_STUCK_AFTER: Duration = Duration::from_mins(10);

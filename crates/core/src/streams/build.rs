@@ -21,8 +21,8 @@ use super::{
     StoreUsage, StreamContents, StreamInventory, StreamMessageTimes, StreamSettings, UnreadNode,
     is_observer_name,
 };
-use crate::account::{account_of, qualify, qualify_beside};
-use crate::nats_monitor::{ConsumerInfo, Jsz, RaftGroup, StreamDetail, StreamState};
+use crate::nats::account::{account_of, qualify, qualify_beside};
+use crate::nats::monitor::{ConsumerInfo, Jsz, RaftGroup, StreamDetail, StreamState};
 
 /// Silence after which an origin counts as stalled. A working server reconnects after at most 20 seconds.
 const ORIGIN_SILENCE_THRESHOLD: Duration = Duration::from_secs(30);

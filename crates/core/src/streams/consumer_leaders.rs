@@ -13,7 +13,7 @@ use super::{
     InventoryCompleteness, InventoryConsumer, InventoryStream, LeaderTransfer, ReplicaState,
     ReplicationState, StreamInventory,
 };
-use crate::nats_monitor::{ConsumerInfo, StreamDetail};
+use crate::nats::monitor::{ConsumerInfo, StreamDetail};
 
 impl InventoryStream {
     /// Prefers the nodes with the `fullest` replicas as leaders of the consumers that a gap in another could affect. Each of

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use super::interest::count_needed_messages;
 use super::{ReplicaSuspicion, StreamInventory, StreamServerResponses};
-use crate::nats_monitor::{StreamConfig, StreamDetail, StreamState};
+use crate::nats::monitor::{StreamConfig, StreamDetail, StreamState};
 
 /// The smallest steady difference that counts as evidence under traffic. A bucket of locks can show a smaller one twice
 /// in a row by chance.

@@ -11,8 +11,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{InventoryConsumer, InventoryStream, StreamContents};
-use crate::nats_monitor::StreamDetail;
-use crate::subjects::subjects_overlap;
+use crate::nats::monitor::StreamDetail;
+use crate::nats::subjects::subjects_overlap;
 
 /// Returns how many messages the consumers need, according to one reading of the stream's replicas, by node.
 pub(super) fn count_needed_messages(replicas: &BTreeMap<&str, &StreamDetail>) -> u64 {

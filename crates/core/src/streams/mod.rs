@@ -9,6 +9,8 @@ mod build;
 mod compare;
 mod consumer_leaders;
 mod copy_progress;
+#[cfg(feature = "async")]
+pub mod data_guard;
 pub mod declared;
 mod divergence;
 mod gate;
@@ -349,7 +351,7 @@ pub struct ConsumerSettings {
 /// Returns whether the stream with the qualified `name` holds the state of MQTT clients. Each account has its own.
 #[must_use]
 pub fn is_mqtt_stream(name: &str) -> bool {
-    crate::account::unqualified(name).starts_with("$MQTT_")
+    crate::nats::account::unqualified(name).starts_with("$MQTT_")
 }
 
 /// The stream in which nats-server keeps retained MQTT messages.

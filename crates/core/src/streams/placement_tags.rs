@@ -1,7 +1,7 @@
 //! Decides on which servers the placement tags of a stream allow a replica.
 
 use super::StreamInventory;
-use crate::nats_names::NODE_TAG_PREFIX;
+use crate::nats::names::NODE_TAG_PREFIX;
 
 /// Returns whether a server with `server_tags` satisfies all `placement_tags`. As in `selectPeerGroup` of nats-server, a
 /// leading `!` excludes a tag, and case does not matter.

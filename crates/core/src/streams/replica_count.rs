@@ -10,7 +10,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::nats_monitor::{ConsumerConfig, JetStreamMetadata, StreamConfig};
+use crate::nats::monitor::{ConsumerConfig, JetStreamMetadata, StreamConfig};
 
 const DESIRED_REPLICAS_KEY: &str = "forest.desired_replicas";
 const SCALED_TO_KEY: &str = "forest.scaled_to";

@@ -7,7 +7,7 @@
 use serde_json::Value;
 
 use super::InventoryStream;
-use crate::nats_monitor::StreamConfig;
+use crate::nats::monitor::StreamConfig;
 
 const MAX_MSGS_KEY: &str = "forest.desired_max_msgs";
 const MAX_BYTES_KEY: &str = "forest.desired_max_bytes";

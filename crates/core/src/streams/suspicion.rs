@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{InventoryStream, ReplicaState};
-use crate::nats_monitor::JetStreamMetadata;
+use crate::nats::monitor::JetStreamMetadata;
 
 /// Key in a stream's metadata for the comma-separated nodes whose replicas failed verification. Every server reports the
 /// metadata, so all agents know the result, even after they or the servers restart.

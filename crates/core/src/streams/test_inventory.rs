@@ -69,7 +69,7 @@ fn replication(states: &str) -> ReplicationState {
 pub(crate) fn configured_stream(name: &str, replicas: &str, config: serde_json::Value) -> InventoryStream {
     let replication = replication(replicas);
     let is_online = !replication.replicas.is_empty();
-    let detail = crate::nats_monitor::StreamDetail {
+    let detail = crate::nats::monitor::StreamDetail {
         config: serde_json::from_value(config).unwrap(),
         ..Default::default()
     };

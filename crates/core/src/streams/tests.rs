@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::declared::DeclarationDrift;
 use super::*;
-use crate::nats_monitor::ConnectionUsage;
+use crate::nats::monitor::ConnectionUsage;
 use crate::spec::ForestSpec;
 
 /// Returns one server's report of the stream `ORDERS`, shortened from a response of nats-server 2.15.1.

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 
 use forest_basics::binary::EngineKind;
 use forest_basics::id::{ForestId, NodeId};
-use forest_core::ca::RootCa;
 use forest_core::cluster_record::{ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::ca::RootCa;
+use forest_core::keys::{NodeKey, OperatorKey};
 use forest_core::registry::{
     NodeRegistration, Registry, VerifiedRegistry, add_tombstone, register, remove_node,
 };

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use forest_basics::size::format_bytes;
-use forest_core::account::account_of;
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats::account::account_of;
+use forest_core::nats::monitor::StreamConfig;
 use forest_core::rpc::PlanDeclarations;
 use forest_core::spec::account_key;
 use forest_core::streams::declared::DeclarationRefusal;

@@ -4,7 +4,7 @@
 //! `setConsumerConfigDefaults` in its source). The same defaults are filled in here, so that a declaration compares equal
 //! to what it has created.
 
-use forest_core::nats_monitor::{ConsumerConfig, JetStreamServerLimits, StreamConfig};
+use forest_core::nats::monitor::{ConsumerConfig, JetStreamServerLimits, StreamConfig};
 use forest_core::spec::{
     CONSUMER_FIELDS, DeclaredStream, FieldValues, IMPLIED_FLAGS, StreamKind, StreamSpec,
 };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forest_basics::reason::Reason;
-use forest_core::nats_monitor::{ConsumerInfo, StreamInfo};
+use forest_core::nats::monitor::{ConsumerInfo, StreamInfo};
 use forest_core::rpc::{PendingChanges, PlanDeclarations};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationDrift};

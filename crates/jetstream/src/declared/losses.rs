@@ -1,10 +1,10 @@
 //! Examines the contents of a stream for each [`LossRisk`] of its update. A risk counts as a loss unless they rule it out.
 
-use forest_core::nats_monitor::{ConsumerConfig, ConsumerInfo};
+use forest_core::nats::monitor::{ConsumerConfig, ConsumerInfo};
+use forest_core::nats::subjects::all_covered;
 use forest_core::spec::LossRisk;
 use forest_core::streams::declared::DeclarationAction;
 use forest_core::streams::format_count;
-use forest_core::subjects::all_covered;
 
 use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep};
 use super::promotion::{MirrorEquality, await_equality};

@@ -31,8 +31,8 @@ use capacity::Capacity;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::account::{account_of, qualify, split_qualified};
-use forest_core::nats_monitor::{ConsumerInfo, JetStreamServerLimits, StreamInfo};
+use forest_core::nats::account::{account_of, qualify, split_qualified};
+use forest_core::nats::monitor::{ConsumerInfo, JetStreamServerLimits, StreamInfo};
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
 use forest_core::spec::{BucketName, ForestSpec, LossRisk, StreamKind, StreamName, StreamSpec, UpdateEffect};
 use forest_core::streams::declared::{

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::account::split_qualified;
-use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
+use forest_core::nats::account::split_qualified;
+use forest_core::nats::monitor::{ConsumerConfig, StreamConfig};
+use forest_core::nats::subjects::subject_covers;
 use forest_core::spec::StreamKind;
 use forest_core::streams::declared::DeclarationAction;
-use forest_core::subjects::subject_covers;
 use serde_json::{Value, json};
 
 use super::plan::{DeclarationSteps, ExistingStream, ExistingStreams, StreamStep, find_holder};

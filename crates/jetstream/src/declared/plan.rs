@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::account::{account_of, qualify, split_qualified};
-use forest_core::nats_monitor::{
+use forest_core::nats::account::{account_of, qualify, split_qualified};
+use forest_core::nats::monitor::{
     ConsumerConfig, ConsumerInfo, JetStreamServerLimits, StreamConfig, StreamInfo, StreamOrigin,
 };
+use forest_core::nats::subjects::{all_covered, subjects_overlap};
 use forest_core::rpc::PlanDeclarations;
 use forest_core::spec::{
     CONSUMER_FIELDS, DeclaredStream, Field, FieldValues, ForestSpec, LossRisk, SUBJECTS_FIELD, StreamKind,
@@ -15,7 +16,6 @@ use forest_core::streams::declared::{
     DeclarationAction, DeclarationChange, DeclarationRefusal, RemovedDeclaration,
 };
 use forest_core::streams::{DataEffectKind, PlannedDataEffect, RESTORING_KEY, format_count};
-use forest_core::subjects::{all_covered, subjects_overlap};
 
 use super::config::{Defaults, capped, consumer_values};
 use crate::stream_fields::{REPLICAS_FIELD, stream_values, without_start};

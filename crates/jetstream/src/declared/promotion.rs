@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::{StreamInfo, StreamOrigin};
-use forest_core::subjects::subjects_overlap;
+use forest_core::nats::monitor::{StreamInfo, StreamOrigin};
+use forest_core::nats::subjects::subjects_overlap;
 use serde_json::json;
 
 use super::plan::StreamStep;

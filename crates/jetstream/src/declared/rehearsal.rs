@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use forest_core::account::{account_of, qualify};
-use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
+use forest_core::nats::account::{account_of, qualify};
+use forest_core::nats::monitor::{ConsumerConfig, StreamConfig};
 use forest_core::spec::{CONSUMER_FIELDS, FieldValues, StreamKind};
 use forest_core::streams::declared::DeclarationRefusal;
 use futures::{StreamExt as _, stream};

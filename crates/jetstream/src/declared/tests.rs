@@ -1,4 +1,4 @@
-use forest_core::nats_monitor::StreamInfo;
+use forest_core::nats::monitor::StreamInfo;
 use forest_core::rpc::PendingChanges;
 use forest_core::streams::declared::DeclarationChange;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses};

@@ -1,6 +1,6 @@
 //! Counts the messages that a stream would remove at once if its limits were lowered.
 
-use forest_core::nats_monitor::{StreamConfig, StreamState};
+use forest_core::nats::monitor::{StreamConfig, StreamState};
 use forest_core::streams::format_count;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;

@@ -5,8 +5,8 @@ use std::fmt;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::account::GLOBAL_ACCOUNT;
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats::account::GLOBAL_ACCOUNT;
+use forest_core::nats::monitor::StreamConfig;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::suspended_limits::LimitSuspension;
 use forest_core::streams::{InventoryStream, format_count, format_name_list};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::nats_monitor::ConsumerPosition;
+use forest_core::nats::monitor::ConsumerPosition;
 use serde::{Deserialize, Serialize};
 
 use super::varint::{put_signed, put_unsigned, take_signed, take_unsigned};

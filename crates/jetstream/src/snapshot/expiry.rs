@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forest_basics::time::parse_duration;
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats::monitor::StreamConfig;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use forest_basics::version::NatsVersion;
-use forest_core::account::qualify_beside;
-use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
+use forest_core::nats::account::qualify_beside;
+use forest_core::nats::monitor::{ConsumerConfig, StreamConfig};
 use forest_core::streams::StreamContents;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use super::expiry::TtlHeaders;
 /// The description of one stream's snapshot. It holds configurations and counts, and no message data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamBackupRecord {
-    /// The [qualified name](forest_core::account) of the stream.
+    /// The [qualified name](forest_core::nats::account) of the stream.
     pub name: String,
     /// The result of [`super::stream_fingerprint`] when the copy began.
     pub fingerprint: String,

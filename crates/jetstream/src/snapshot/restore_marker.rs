@@ -1,6 +1,6 @@
 //! The metadata with which a stream records its own restore. It needs no journal, so any node can resume a restore.
 
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats::monitor::StreamConfig;
 use forest_core::streams::RESTORING_KEY;
 
 /// Metadata key of a restored stream until all other streams are restored too. Its value is the snapshot's fingerprint.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::account::qualify_beside;
-use forest_core::nats_monitor::{StreamInfo, StreamOrigin, SubjectTransform};
+use forest_core::nats::account::qualify_beside;
+use forest_core::nats::monitor::{StreamInfo, StreamOrigin, SubjectTransform};
 use futures::future::join_all;
 use sha2::{Digest as _, Sha256};
 

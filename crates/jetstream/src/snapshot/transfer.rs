@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_nats::Subscriber;
 use bytes::Bytes;
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::{StreamConfig, StreamInfo, StreamState};
+use forest_core::nats::monitor::{StreamConfig, StreamInfo, StreamState};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;

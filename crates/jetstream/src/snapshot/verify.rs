@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::{Seek as _, Write as _};
 use std::path::Path;
 
-use forest_core::account::unqualified;
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats::account::unqualified;
+use forest_core::nats::monitor::StreamConfig;
 use forest_core::streams::restore::{SnapshotVerification, TransferStage};
 use tokio_util::sync::CancellationToken;
 

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::StreamInfo;
+use forest_core::nats::monitor::StreamInfo;
 use forest_core::streams::suspicion::{failed_replicas, set_failed_replicas};
 use forest_core::streams::verification::{
     DivergenceTally, ReplicaComparison, ReplicaRepairPlan, ReplicaRepairRefusal, ReplicaVerification,

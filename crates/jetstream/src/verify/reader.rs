@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use async_nats::{Message, StatusCode, Subscriber};
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::{ConsumerInfo, StreamConfig};
+use forest_core::nats::monitor::{ConsumerInfo, StreamConfig};
 use futures::StreamExt as _;
 use futures::future::join_all;
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::SystemTime;
 
-use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
+use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
 use forest_core::signed_document::ForestLifecycleStatus;
 use forest_tests::command::RunningCommand;
 use forest_tests::wait::{wait_for_value, wait_until};

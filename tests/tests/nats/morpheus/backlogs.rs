@@ -2,7 +2,7 @@
 //! the unit tests cover on a simulated clock.
 
 use async_nats::jetstream::AckKind;
-use forest_core::suggested_command::find_commands;
+use forest_core::diagnosis::suggested_command::find_commands;
 use forest_tests::application_probe::{ExternalLogin, MqttSession, MqttSubscriber};
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::process::signal;

@@ -3,8 +3,8 @@
 use std::fs;
 
 use forest_core::backup::SnapshotFileKind;
+use forest_core::diagnosis::suggested_command::find_commands;
 use forest_core::keys::OperatorKey;
-use forest_core::suggested_command::find_commands;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::run_with_timeout;
 use forest_tests::wait::{wait_for_value, wait_until};

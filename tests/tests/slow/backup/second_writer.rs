@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use forest_core::suggested_command::find_commands;
+use forest_core::diagnosis::suggested_command::find_commands;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::s3_server::{BACKUP_URL, ROOT_KEY, S3Implementation, S3Server};

@@ -2,8 +2,7 @@
 
 use std::fs;
 
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::{NodeKey, OperatorKey};
 use forest_shared_file::SingleInstanceLock;
 use forest_tests::command::{self, RunningCommand};
 use forest_tests::process::signal;

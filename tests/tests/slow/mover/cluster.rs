@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::nats_monitor::Jsz;
+use forest_core::nats::monitor::Jsz;
 use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerResponses};
 use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::NatsClient;

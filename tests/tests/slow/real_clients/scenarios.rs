@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use async_nats::jetstream::stream;
-use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
+use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
 use forest_tests::client::{
     BlockingJetStreamTestClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
 };

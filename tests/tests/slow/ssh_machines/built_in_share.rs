@@ -5,8 +5,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::{NodeKey, OperatorKey};
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
 use forest_tests::command::RunningCommand;

@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use forest_core::nats_monitor::RoutezEntry;
+use forest_core::nats::monitor::RoutezEntry;
 use forest_core::registry::NodePorts;
 
 use super::*;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::node_key::NodePublicKey;
+use forest_core::keys::NodePublicKey;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, ShareRequest};
 use forest_shared_file::RegistryBackendErrorKind;
 use forest_shared_file::remote::ShareFailure;

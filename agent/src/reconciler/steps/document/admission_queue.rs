@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
-use forest_core::node_key::NodePublicKey;
+use forest_core::keys::NodePublicKey;
 use forest_core::signed_document::SignedForestDocument;
 use forest_shared_file::{CorruptFileError, SharedFile};
 use jiff::Timestamp;

@@ -6,9 +6,8 @@ use std::collections::BTreeSet;
 use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::ca::RootCa;
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::NodePublicKey;
+use forest_core::keys::ca::RootCa;
+use forest_core::keys::{NodePublicKey, OperatorKey};
 use forest_core::signed_document::{
     self, DocumentRejection, ForestDocument, ForestLifecycleStatus, SignedForestDocument, TrustedDocument,
 };

@@ -1,6 +1,6 @@
 use forest_basics::testing::read_sample;
-use forest_core::ca::RootCa;
 use forest_core::keys::OperatorKey;
+use forest_core::keys::ca::RootCa;
 use forest_core::rpc::{MoveShare, ShareCopies, ShareRequest};
 use forest_core::signed_document::{ForestDocument, OperatorPins, ShareLocation};
 use forest_shared_file::RegistryTimeouts;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::ClusterRecordDocument;
-use forest_core::server_config::ConfiguredServer;
+use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildProcessControlRequest;
 
 use super::EngineReconcileStep;

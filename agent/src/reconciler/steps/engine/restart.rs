@@ -8,7 +8,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::cluster_record::ClusterRecordDocument;
-use forest_core::nats_monitor::Jsz;
+use forest_core::nats::monitor::Jsz;
 use forest_core::streams::DataSafetyPlan;
 use forest_host::engine_dir::EngineOwnedDir;
 use forest_host::service_user::ServiceUser;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::server_config::ServerConfigState;
+use forest_core::spec::server_config::ServerConfigState;
 
 use crate::config::AgentSettings;
 use crate::reconciler::steps::ReconcileStepSyncStatus;

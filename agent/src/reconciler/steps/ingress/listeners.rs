@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 
 use forest_basics::fault::Fault;
-use forest_core::server_config::ConfiguredServer;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
+use forest_core::spec::server_config::ConfiguredServer;
 
 use super::ingress_fault;
 use crate::config::AgentSettings;

@@ -3,11 +3,11 @@
 //! Every server of a forest has every account, because any of them may be the meta leader or pass a message on. Only the
 //! logins differ: an engine admits local clients and the agent, and an ingress server the external users.
 
-use forest_core::account::{DEFAULT_ACCOUNT, SYSTEM_ACCOUNT};
-use forest_core::node_key::NodeKey;
-use forest_core::server_config::render_entry;
+use forest_core::keys::NodeKey;
+use forest_core::nats::account::{DEFAULT_ACCOUNT, SYSTEM_ACCOUNT};
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
+use forest_core::spec::server_config::render_entry;
 use serde_json::{Map, Value, json};
 
 use super::protocols::domain_mappings;

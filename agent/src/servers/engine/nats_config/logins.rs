@@ -1,6 +1,6 @@
 //! Renders the entries with which an external user logs in to the ingress server.
 
-use forest_core::account::SYSTEM_ACCOUNT;
+use forest_core::nats::account::SYSTEM_ACCOUNT;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::{ClientProtocol, UserProtocol};
 use serde_json::json;

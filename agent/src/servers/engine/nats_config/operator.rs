@@ -1,8 +1,8 @@
 //! Combines the operator's options for one server with those of the agent that have the same name.
 
-use forest_core::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT};
-use forest_core::server_config::{ConfiguredServer, ResolvedServerOptions};
+use forest_core::nats::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT};
 use forest_core::spec::ClientProtocol;
+use forest_core::spec::server_config::{ConfiguredServer, ResolvedServerOptions};
 use forest_jetstream::api::node_tag;
 use serde_json::Value;
 

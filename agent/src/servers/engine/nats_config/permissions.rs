@@ -1,8 +1,8 @@
 //! Renders the permissions of external users.
 
+use forest_core::nats::subjects::subjects_overlap;
 use forest_core::signed_document::ExternalNatsUser;
 use forest_core::spec::SubjectPermissions;
-use forest_core::subjects::subjects_overlap;
 
 use super::protocols::domain_mappings;
 use super::quote;

@@ -4,8 +4,8 @@
 //! users get only the requests that read. The node's own agent may also disconnect clients.
 //! See <https://docs.nats.io/running-a-nats-service/configuration/sys_accounts>.
 
-use forest_core::account::SYSTEM_ACCOUNT;
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
+use forest_core::nats::account::SYSTEM_ACCOUNT;
 use forest_core::signed_document::ExternalNatsUser;
 use forest_jetstream::client::INGRESS_INBOX_PREFIX;
 

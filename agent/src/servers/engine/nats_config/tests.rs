@@ -1,8 +1,8 @@
 use std::ffi::OsStr;
 
-use forest_core::server_config::ConfiguredServer;
 use forest_core::signed_document::{ExternalNatsUser, UserCredentials};
 use forest_core::spec::ForestSpec;
+use forest_core::spec::server_config::ConfiguredServer;
 use proptest::prelude::*;
 
 use super::permissions::render_permissions;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use forest_basics::fault::Fault;
 use forest_basics::version::NatsVersion;
-use forest_core::account::qualify;
+use forest_core::nats::account::qualify;
 use forest_host::engine_dir::{EngineOwnedDir, ListingBudget};
 use serde_json::Value;
 
@@ -99,7 +99,7 @@ pub fn reserved_bytes(dir: &Path) -> Result<u64, Fault> {
 }
 
 /// Returns the metadata of every stream and consumer with the stream's name, or `None` for unreadable metadata. Names
-/// are [qualified](forest_core::account).
+/// are [qualified](forest_core::nats::account).
 fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<StoredAssetFacts>)>, Fault> {
     let mut entries = Vec::new();
     let mut budget = ListingBudget::default();

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use forest_core::account::unqualified;
-use forest_core::nats_monitor::ConsumerInfo;
+use forest_core::nats::account::unqualified;
+use forest_core::nats::monitor::ConsumerInfo;
 use forest_core::streams::{ConsumerSettings, StreamInventory};
 use forest_host::engine_dir::EngineOwnedDir;
 use memchr::memmem;

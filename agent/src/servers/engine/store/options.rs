@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::size::format_bytes;
-use forest_core::jetstream_config::{JetStreamSection, JetStreamSyncPolicy, StoreSizeLimit};
-use forest_core::nats_monitor::Jsz;
+use forest_core::nats::jetstream_config::{JetStreamSection, JetStreamSyncPolicy, StoreSizeLimit};
+use forest_core::nats::monitor::Jsz;
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;

@@ -3,7 +3,7 @@
 //! It copies only their names, exports and imports. Users, backups, notifications and server options could all make the
 //! copy pass for the original, or affect it.
 
-use forest_core::account::{DEFAULT_ACCOUNT, account_of};
+use forest_core::nats::account::{DEFAULT_ACCOUNT, account_of};
 use forest_core::spec::AccountSpec;
 
 use super::recreate::read_unsealed_document;

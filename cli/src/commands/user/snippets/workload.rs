@@ -1,10 +1,10 @@
 //! Chooses the subject and the consumer of a user's program, from its permissions and the declared streams.
 
+use forest_core::nats::subjects::{subject_covers, subjects_overlap};
 use forest_core::signed_document::ExternalNatsUser;
 use forest_core::spec::{
     CONSUMER_FIELDS, ConsumerGrant, DeclaredStream, FieldValues, ForestSpec, StreamKind, UserSpec,
 };
-use forest_core::subjects::{subject_covers, subjects_overlap};
 
 /// The token that takes the place of a wildcard.
 const EXAMPLE_TOKEN: &str = "example";

@@ -5,8 +5,7 @@ use std::sync::atomic::Ordering;
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
-use forest_core::keys::OperatorKey;
-use forest_core::node_key::NodePublicKey;
+use forest_core::keys::{NodePublicKey, OperatorKey};
 use forest_core::rpc::{ShareCopies, document_files};
 use forest_core::signed_document::{self, ForestDocument, RECORD_DIR, TrustedDocument};
 use forest_shared_file::SharedFile as _;

@@ -1,9 +1,9 @@
 use std::fs;
 
 use forest_basics::testing::read_sample;
-use forest_core::node_key::NodeKey;
-use forest_core::server_config::ServerConfig;
+use forest_core::keys::NodeKey;
 use forest_core::spec::ForestSpec;
+use forest_core::spec::server_config::ServerConfig;
 use serde_json::Value;
 use tempfile::TempDir;
 

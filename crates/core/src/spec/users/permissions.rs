@@ -16,10 +16,10 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use super::UserSpec;
-use crate::nats_names::{InboxPrefix, NatsSubject};
+use crate::nats::names::{InboxPrefix, NatsSubject};
+use crate::nats::subjects::{subject_covers, subjects_overlap};
 use crate::spec::streams::ConsumerName;
 use crate::spec::{InvalidSpecValue, StreamKind};
-use crate::subjects::{subject_covers, subjects_overlap};
 
 /// The server gives a request from another account a reply subject of its own, below this prefix.
 const IMPORTED_REQUEST_REPLIES: &str = "_R_.>";

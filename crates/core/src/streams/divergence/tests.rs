@@ -3,12 +3,11 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::nats_monitor::JetStreamMetadata;
+use crate::nats::monitor::JetStreamMetadata;
 use crate::streams::suspicion::set_failed_replicas;
-use crate::streams::test_inventory;
 use crate::streams::{
     AssignedStreams, BalanceOptions, BalancePlan, ConsumerLeaderTracker, StreamHealthInputs,
-    StreamProblemTracker,
+    StreamProblemTracker, test_inventory,
 };
 
 /// The first sequence number, last sequence number and message count of the replicas on `n1`, `n2` and `n3`.

@@ -203,7 +203,7 @@ fn obstacle_to_copy(inventory: &StreamInventory, stream: &InventoryStream) -> Op
     } else if stream.settings.as_ref()?.retention == "interest" {
         // A replica that gets its consumers late removes messages that they still need (seen with 2.15.1).
         Some("a new replica of an interest stream could lose messages")
-    } else if crate::account::unqualified(&stream.name) == MQTT_RETAINED_STREAM {
+    } else if crate::nats::account::unqualified(&stream.name) == MQTT_RETAINED_STREAM {
         // See `findings/nats-server-loses-track-of-retained-mqtt-messages.sh`.
         Some("a server could lose track of retained MQTT messages")
     } else {

@@ -6,7 +6,7 @@ use forest_basics::time::round_to_seconds;
 use super::StreamHealthInputs;
 use super::counts::MAX_MSGS;
 use super::sighting::ProblemSighting;
-use crate::account::{account_of, qualify_beside};
+use crate::nats::account::{account_of, qualify_beside};
 use crate::streams::backlog::{BacklogReader, StuckBacklog};
 use crate::streams::{InventoryCompleteness, InventoryStream, StreamInventory, format_count};
 

@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use super::StreamHealthInputs;
 use super::sighting::ProblemSighting;
-use crate::account::account_of;
-use crate::nats_monitor::{ConnectionUsage, StreamDetail};
+use crate::nats::account::account_of;
+use crate::nats::monitor::{ConnectionUsage, StreamDetail};
 use crate::spec::{ForestSpec, account_key};
 use crate::streams::{InventoryStream, StreamInventory, is_mqtt_stream};
 

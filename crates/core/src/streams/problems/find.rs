@@ -7,7 +7,7 @@ use forest_basics::reason::Reason;
 
 use super::sighting::ProblemSighting;
 use super::{RemedyFacts, StreamHealthInputs, backlogs, counts, limits, origins};
-use crate::account::qualify;
+use crate::nats::account::qualify;
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, MQTT_RETAINED_STREAM, NIMSFOREST_STREAMS, NodeStoreUsage, RIVER,

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 
 use super::report::RemedyFacts;
 use crate::backup_location::BackupId;
-use crate::nats_monitor::ConnectionUsage;
+use crate::nats::monitor::ConnectionUsage;
 use crate::spec::ForestSpec;
 use crate::streams::declared::DeclarationDrift;
 use crate::streams::{StreamRollback, StreamServerResponses, StuckBacklog};

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use forest_basics::reason::Reason;
 
 use super::sighting::ProblemSighting;
-use crate::account::{account_of, qualify};
-use crate::nats_monitor::StreamDetail;
+use crate::nats::account::{account_of, qualify};
+use crate::nats::monitor::StreamDetail;
 use crate::spec::account_key;
 use crate::streams::{InventoryStream, StoreUsage, StreamInventory, StreamServerResponses};
 

@@ -4,11 +4,11 @@ use forest_basics::reason::Reason;
 
 use super::StreamHealthInputs;
 use super::sighting::ProblemSighting;
-use crate::account::{account_of, qualify, qualify_beside};
-use crate::nats_monitor::{StreamDetail, StreamOriginState};
+use crate::nats::account::{account_of, qualify, qualify_beside};
+use crate::nats::monitor::{StreamDetail, StreamOriginState};
+use crate::nats::subjects::subjects_overlap;
 use crate::spec::FieldValues;
 use crate::streams::{InventoryCompleteness, InventoryStream, StreamInventory};
-use crate::subjects::subjects_overlap;
 
 /// Nanoseconds without contact after which an origin is silent. It sends a heartbeat every second.
 const SILENCE_NANOS: i64 = 10_000_000_000;

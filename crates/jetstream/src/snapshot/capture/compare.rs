@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 
 use forest_basics::wait::Poller;
 use forest_core::backup::MessageRange;
-use forest_core::nats_monitor::{StreamInfo, StreamState};
+use forest_core::nats::monitor::{StreamInfo, StreamState};
 use serde_json::json;
 use twox_hash::XxHash3_64;
 

@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 
 use forest_core::backup::MessageRange;
-use forest_core::nats_monitor::{ConsumerInfo, ConsumerPosition, StreamConfig};
+use forest_core::nats::monitor::{ConsumerInfo, ConsumerPosition, StreamConfig};
+use forest_core::nats::subjects::subjects_overlap;
 use forest_core::streams::ConsumerSettings;
 use futures::StreamExt as _;
 
@@ -17,7 +18,6 @@ use crate::error::NatsServerRequestError;
 use crate::snapshot::consumer_state::StoredConsumerState;
 use crate::snapshot::message::SnapshotMessage;
 use crate::snapshot::record::ConsumerBackupRecord;
-use forest_core::subjects::subjects_overlap;
 
 /// Maximum number of deliveries for which the start of a consumer is searched. Each takes eight bytes.
 const MAX_TRACED_DELIVERIES: u64 = 100_000;
@@ -224,7 +224,7 @@ impl<'a> ConsumerPositionTracker<'a> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::nats_monitor::ConsumerDelivery;
+    use forest_core::nats::monitor::ConsumerDelivery;
     use serde_json::{from_value, json};
 
     use super::*;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use forest_basics::wait::Poller;
 use forest_core::backup::{MessageRange, SnapshotFileKind};
-use forest_core::nats_monitor::StreamState;
+use forest_core::nats::monitor::StreamState;
 use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
 use jiff::Timestamp;

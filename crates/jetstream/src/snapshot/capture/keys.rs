@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats::monitor::StreamConfig;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::timeout;

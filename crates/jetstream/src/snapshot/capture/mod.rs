@@ -27,7 +27,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::{ConsumerInfo, StreamConfig, StreamInfo, StreamState};
+use forest_core::nats::monitor::{ConsumerInfo, StreamConfig, StreamInfo, StreamState};
 use futures::StreamExt as _;
 use ranges::{CapturedRanges, RangeOptions};
 use serde_json::json;

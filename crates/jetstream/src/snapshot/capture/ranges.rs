@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use forest_core::backup::{BackedUpStream, MessageRange};
-use forest_core::nats_monitor::StreamState;
+use forest_core::nats::monitor::StreamState;
 use jiff::Timestamp;
 
 use super::LiveStream;

@@ -6,13 +6,13 @@ pub(crate) mod store_files;
 #[cfg(test)]
 mod tests;
 
-use forest_core::account::unqualified;
+use forest_core::nats::account::unqualified;
+use frames::{ChunkSink, FrameWriter};
+use store_files::MessageBlockBuilder;
 
 use super::SnapshotError;
 use super::message::SnapshotMessage;
 use super::record::{SnapshotFormat, StreamBackupRecord};
-use frames::{ChunkSink, FrameWriter};
-use store_files::MessageBlockBuilder;
 
 /// Writes a snapshot from messages in ascending order.
 pub(crate) struct SnapshotWriter<K> {

@@ -14,8 +14,8 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf as _, BufMut as _};
-use forest_core::account::unqualified;
-use forest_core::nats_monitor::{ConsumerConfig, StreamConfig};
+use forest_core::nats::account::unqualified;
+use forest_core::nats::monitor::{ConsumerConfig, StreamConfig};
 use highway::{HighwayHash as _, HighwayHasher, Key};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};

@@ -1,6 +1,6 @@
 use std::io::{self, Read, Write as _};
 
-use forest_core::nats_monitor::ConsumerPosition;
+use forest_core::nats::monitor::ConsumerPosition;
 use forest_core::streams::StreamContents;
 use proptest::prelude::*;
 

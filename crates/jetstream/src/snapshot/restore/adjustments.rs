@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::nats_monitor::{StreamConfig, StreamPlacement};
+use forest_core::nats::monitor::{StreamConfig, StreamPlacement};
 use forest_core::streams::tags_match;
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::{ConsumerInfo, ConsumerPosition};
+use forest_core::nats::monitor::{ConsumerInfo, ConsumerPosition};
 use forest_core::streams::{DataAvailability, InventoryStream, StreamContents};
 use jiff::Timestamp;
 
@@ -190,7 +190,7 @@ pub(super) type StreamFailures = BTreeMap<String, SnapshotError>;
 
 #[cfg(test)]
 mod tests {
-    use forest_core::nats_monitor::RaftGroup;
+    use forest_core::nats::monitor::RaftGroup;
 
     use super::*;
 

@@ -26,8 +26,8 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_basics::wait::Poller;
-use forest_core::account::account_of;
-use forest_core::nats_monitor::Varz;
+use forest_core::nats::account::account_of;
+use forest_core::nats::monitor::Varz;
 use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, RestoreReport, StreamRestoreAction};
 use forest_core::streams::{InventoryCompleteness, StreamContents, format_count, format_name_list};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -39,13 +39,13 @@ use crate::client::NatsClient;
 use crate::observer::{ClusterObserver, wait_for_outage};
 use crate::quirks::restarts_sourcing_after_restore;
 pub use crate::snapshot::record::SourceProgress;
-use crate::snapshot::restore_marker::{RESTORED_FROM_KEY, is_being_restored};
 use adjustments::RestoreTarget;
 use plan::{RestoreDestination, StreamRestoreStep, plan_backup_restore};
 use stream::{
     MAX_CONCURRENT_STREAMS, REQUEST_RETRY_TIMEOUT, StreamRestorer, read_existing_config, read_restored,
 };
 
+use crate::snapshot::restore_marker::{RESTORED_FROM_KEY, is_being_restored};
 use crate::source_position::SourcePinOutcome;
 
 /// Maximum wait for the sources of a restored stream to connect to their origins.

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forest_basics::size::format_bytes;
 use forest_basics::version::NatsVersion;
-use forest_core::account::{account_of, qualify_beside, unqualified};
-use forest_core::nats_monitor::{JetStreamServerLimits, StreamConfig};
+use forest_core::nats::account::{account_of, qualify_beside, unqualified};
+use forest_core::nats::monitor::{JetStreamServerLimits, StreamConfig};
+use forest_core::nats::subjects::subjects_overlap;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::restore::{
     ConsumerRedelivery, PlannedStreamRestore, RestorePlan, StreamRestoreAction,
 };
 use forest_core::streams::{PERMANENT_MESSAGES_CURE, StreamInventory, StreamSettings, format_count};
-use forest_core::subjects::subjects_overlap;
 use jiff::{SignedDuration, Timestamp};
 
 use super::account_limits::AccountLimits;

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats::monitor::StreamConfig;
 use forest_core::streams::format_count;
 use forest_core::streams::restore::TransferStage;
 

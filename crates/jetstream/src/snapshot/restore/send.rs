@@ -7,7 +7,7 @@
 //!
 //! An archive also loses the messages whose TTL has expired, even in a stream that does not honour TTLs.
 
-use forest_core::account::unqualified;
+use forest_core::nats::account::unqualified;
 use forest_core::streams::restore::TransferStage;
 
 use crate::snapshot::format::frames::{

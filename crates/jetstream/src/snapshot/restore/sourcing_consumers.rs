@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::account::{qualify_beside, unqualified};
-use forest_core::nats_monitor::{ConsumerPosition, StreamOrigin};
+use forest_core::nats::account::{qualify_beside, unqualified};
+use forest_core::nats::monitor::{ConsumerPosition, StreamOrigin};
 
 use crate::snapshot::StreamBackupRecord;
 use crate::snapshot::consumer_state::StoredConsumerState;

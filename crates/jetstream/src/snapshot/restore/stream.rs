@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::nats_monitor::StreamConfig;
+use forest_core::nats::monitor::StreamConfig;
 use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
 use futures::{StreamExt as _, stream};

@@ -9,14 +9,14 @@ use forest_core::health::{
     GateState, HealthCheckName, HealthReport, IngressServerReport, JetStreamUsageReport, NimsforestRole,
     NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
 };
-use forest_core::node_key::NodeKey;
+use forest_core::keys::NodeKey;
 use forest_core::output::SelfReportOutput;
 use forest_core::registry::{register, remove_node};
 use forest_core::rpc::AnyAgentRequest;
-use forest_core::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::signed_document::{
     DocumentRejection, MemberState, OperatorPins, SignedForestDocument, StatementKey,
 };
+use forest_core::spec::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_core::streams::restore::{RestorePlan, RestoreReport};
 use forest_core::streams::verification::VerificationReport;
 use forest_core::streams::{BalancePlan, InventoryCompleteness, StreamInventory};

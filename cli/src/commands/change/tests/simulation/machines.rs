@@ -9,7 +9,7 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::registry::Registry;
 use forest_core::rpc::{AnyAgentRequest, RpcMessage};
-use forest_core::server_config::ServerConfig;
+use forest_core::spec::server_config::ServerConfig;
 use forest_core::spec::{AuthorizedKey, MachineProviderKind};
 use tokio::process::Command;
 

@@ -21,12 +21,12 @@ use std::sync::{Arc, LazyLock};
 use forest_basics::binary::{EngineKind, Sha256};
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::testing::read_sample;
-use forest_core::engine_files::EngineFiles;
 use forest_core::health::GateState;
 use forest_core::keys::OperatorKey;
-use forest_core::server_config::ServerConfig;
 use forest_core::signed_document::{DocumentSummary, ForestDocument, MemberState, TrustedDocument};
 use forest_core::spec::AuthorizedKey;
+use forest_core::spec::engine_files::EngineFiles;
+use forest_core::spec::server_config::ServerConfig;
 
 pub(super) use self::agent::{HARMFUL_ENGINE, HARMFUL_FILE};
 pub(super) use self::device::{CommandRun, Device};

@@ -1,11 +1,10 @@
-use forest_core::nats_monitor::Jsz;
+use forest_core::nats::monitor::Jsz;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::{AssignedStreams, StreamContents, StreamServerResponses};
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use crate::snapshot::record::ConsumerBackupRecord;
-use crate::snapshot::record::SourceProgress;
+use crate::snapshot::record::{ConsumerBackupRecord, SourceProgress};
 
 /// Returns a stream of 400 bytes with `settings`.
 fn record(name: &str, settings: &Value) -> StreamBackupRecord {

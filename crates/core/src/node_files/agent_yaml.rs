@@ -12,7 +12,7 @@ use forest_basics::yaml::{ConfigFile, YamlWriteError, to_yaml};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_saphyr::FlowMap;
 
-use crate::jetstream_config::JetStreamSection;
+use crate::nats::jetstream_config::JetStreamSection;
 use crate::signed_document::OperatorPins;
 use crate::spec::ServerOptions;
 

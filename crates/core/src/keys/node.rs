@@ -21,8 +21,8 @@ use rcgen::{KeyPair, PublicKeyData as _};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use crate::account::SYSTEM_ACCOUNT;
-use crate::seal::{self, UnsealingKey};
+use crate::keys::seal::{self, UnsealingKey};
+use crate::nats::account::SYSTEM_ACCOUNT;
 
 /// The name of the file in the agent's `state_dir` that holds [`NodeKey::to_secret`], with mode 0600.
 pub const NODE_KEY_FILE: &str = "node.key";

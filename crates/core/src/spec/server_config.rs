@@ -20,7 +20,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
-use crate::jetstream_config::JetStreamSection;
+use crate::nats::jetstream_config::JetStreamSection;
 use crate::spec::{ForestSpec, ServerOptions};
 
 pub use resolved::{DEFAULT_MAX_PENDING, InvalidServerOptions, ResolvedServerOptions, StartOnlyOptions};

@@ -9,7 +9,7 @@ use serde_json::{Number, Value};
 
 use super::scope::{ConfiguredServer, is_reloadable};
 use super::syntax::{quote, render_entry};
-use crate::jetstream_config::parse_size;
+use crate::nats::jetstream_config::parse_size;
 use crate::spec::{OPTION_BLOCKS, ServerOptions};
 
 /// The keys below which a value is text even if it looks like a number or a boolean.

@@ -23,7 +23,7 @@ use rcgen::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::node_key::{NodeKey, NodePublicKey};
+use crate::keys::{NodeKey, NodePublicKey};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates are backdated by this much, because the clock of a freshly booted machine may be wrong.

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use forest_basics::sanitize;
 
-use crate::account::{DEFAULT_ACCOUNT, account_of};
+use crate::nats::account::{DEFAULT_ACCOUNT, account_of};
 
 /// The programs whose commands are recognized.
 const PROGRAMS: [&str; 3] = ["morpheus", "forest-agent", "nats"];

@@ -1,8 +1,8 @@
 use forest_basics::id::NodeId;
 
 use super::*;
-use crate::ca::RootCa;
 use crate::keys::OperatorKey;
+use crate::keys::ca::RootCa;
 use crate::signed_document::ForestDocument;
 use crate::spec::ForestSpec;
 

@@ -7,8 +7,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
-use crate::account::qualify;
-use crate::jetstream_config::JetStreamSyncPolicy;
+use crate::nats::account::qualify;
+use crate::nats::jetstream_config::JetStreamSyncPolicy;
 
 /// The `/jsz` response: one server's JetStream usage and its view of the meta group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -82,7 +82,7 @@ impl Jsz {
         self.meta_cluster.as_ref().is_some_and(|meta| meta.leader.is_empty())
     }
 
-    /// Returns the streams of all accounts. Each has its [qualified name](crate::account).
+    /// Returns the streams of all accounts. Each has its [qualified name](crate::nats::account).
     pub fn into_streams(self) -> impl Iterator<Item = StreamDetail> {
         self.account_details.into_iter().flat_map(|mut account| {
             let streams = std::mem::take(&mut account.stream_detail).into_iter();

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use forest_basics::id::{ForestId, NodeId};
-use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::cluster_record::ClusterRecordFile;
 use forest_core::registry::Registry;
 use forest_shared_file::{RegistryLeaseHolder, SharedFile};
 use forest_webdav::propfind;
@@ -44,15 +44,15 @@ fn fuzz_registry(bytes: &[u8]) {
 
 /// Fuzzes the parser of the cluster record, `secrets/FOREST.json`.
 fn fuzz_cluster_record(bytes: &[u8]) {
-    let Ok(document) = ClusterRecordDocument::parse(bytes) else { return };
+    let Ok(file) = ClusterRecordFile::parse(bytes) else { return };
     let (_, node) = ids();
     let now = jiff::Timestamp::UNIX_EPOCH;
-    for next in [document.assign_witness(&node), document.begin_leave(&node, now)] {
+    for next in [file.assign_witness(&node), file.begin_leave(&node, now)] {
         // Every change must yield a valid record.
         assert!(next.is_none_or(|next| next.record().is_some()));
     }
-    let _ = document.possible_witness_names(["a", "b"]).take(100).count();
-    assert_round_trip(&document, &document.render());
+    let _ = file.possible_witness_names(["a", "b"]).take(100).count();
+    assert_round_trip(&file, &file.render());
 }
 
 /// Fuzzes the parser of the lease holder's record.

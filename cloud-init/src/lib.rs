@@ -9,8 +9,8 @@
 //! mode 0600. Every value either survives YAML encoding unchanged or is rejected with an error that names the field.
 
 mod agent_yaml;
+mod cloud_config;
 mod curl;
-mod document;
 mod plan;
 mod render;
 mod script;

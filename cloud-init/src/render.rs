@@ -3,7 +3,7 @@
 use forest_basics::secret::Secret;
 use url::Url;
 
-use crate::document;
+use crate::cloud_config;
 use crate::plan::{CloudInitInputs, CloudInitRenderError, MAX_PASSWORD_BYTES, MAX_USER_DATA_CHARS};
 
 impl CloudInitInputs {
@@ -20,7 +20,7 @@ impl CloudInitInputs {
             let Some(download) = download else { continue };
             reject_url_credentials(binary, &download.url)?;
         }
-        let text = document::render(self)?;
+        let text = cloud_config::render(self)?;
         match text.expose().chars().count() {
             length if length > MAX_USER_DATA_CHARS => Err(CloudInitRenderError::TooLong(length)),
             _ => Ok(text),

@@ -25,7 +25,7 @@ use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{
-    ClusterJoinSlot, ClusterRecordDocument, QuorumWitnessAssignment, SharedClusterRecord, may_join,
+    ClusterJoinSlot, ClusterRecordFile, QuorumWitnessAssignment, SharedClusterRecord, may_join,
 };
 use forest_core::nats::meta_voters::MetaVoters;
 use forest_jetstream::system::MetaGroup;
@@ -280,13 +280,13 @@ fn expired_grants(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecor
 ///
 /// Any other node also releases the granted slots of the current members of `group`, whose stores are no longer empty.
 pub fn complete_join(
-    document: &ClusterRecordDocument,
+    file: &ClusterRecordFile,
     node: &NodeId,
     nodes: &BTreeSet<String>,
     group: Option<&MetaGroup>,
-) -> Option<ClusterRecordDocument> {
-    let record = document.record()?;
-    let released = document.release_join_slot(node)?;
+) -> Option<ClusterRecordFile> {
+    let record = file.record()?;
+    let released = file.release_join_slot(node)?;
     if record.bootstrap_peer() != Some(node.as_str()) {
         let members = group.iter().flat_map(|group| &group.members).filter(|member| member.current);
         let joined: Vec<_> = members.map(|member| member.name.clone()).collect();
@@ -294,9 +294,11 @@ pub fn complete_join(
     }
     let expected_voters = expected_voter_count(nodes.len(), true);
     let waiting = nodes.iter().filter(|other| **other != record.founder && other.as_str() != node.as_str());
-    Some(waiting.filter_map(|other| other.parse::<NodeId>().ok()).fold(released, |document, other| {
-        document.grant_join_slot(&other, expected_voters).unwrap_or(document)
-    }))
+    Some(
+        waiting
+            .filter_map(|other| other.parse::<NodeId>().ok())
+            .fold(released, |file, other| file.grant_join_slot(&other, expected_voters).unwrap_or(file)),
+    )
 }
 
 /// Returns this node's recorded join progress, if it was recorded for the forest's current bootstrap.

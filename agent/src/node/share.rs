@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
-use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordDocument, SharedClusterRecord};
+use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordFile, SharedClusterRecord};
 use forest_core::keys::NodeKey;
 use forest_core::nats::account::DEFAULT_ACCOUNT;
 use forest_core::registry::{PeerSet, Registry};
@@ -250,7 +250,7 @@ impl ObservedRegistry {
 /// A verified cluster record.
 #[derive(Debug, Clone)]
 pub struct ObservedClusterRecord {
-    pub record: ClusterRecordDocument,
+    pub record: ClusterRecordFile,
     /// Time at which the record was read from the share, or `None` for the cached copy in `state_dir`.
     pub read_at: Option<Instant>,
 }
@@ -263,7 +263,7 @@ pub struct ObservedSecrets {
     /// The unsealed document, which admits that key.
     pub document: Arc<TrustedDocument>,
     /// The cluster record.
-    pub secrets: ClusterRecordDocument,
+    pub secrets: ClusterRecordFile,
     /// The version of the signed document that is in effect.
     pub version: Option<SignedDocumentVersion>,
     /// Whether that document has an unfinished operation, although no command holds the operation lock.

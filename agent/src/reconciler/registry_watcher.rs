@@ -104,7 +104,7 @@ impl RegistryWatcher {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         let files = [
             settings.registry.clone(),
-            dir.join(cluster_record::document_paths(&settings.forest).file),
+            dir.join(cluster_record::file_paths(&settings.forest).file),
             dir.join(signed_document::document_paths(&settings.forest).file),
         ];
         Self::for_paths(

@@ -219,7 +219,7 @@ impl RegistryClient {
         }
     }
 
-    /// Returns the storage backend, for the files on the share that are not shared documents.
+    /// Returns the storage backend, for the files on the share that are not updated under the lease.
     pub fn backend(&self) -> &dyn RegistryBackend {
         &*self.backend
     }
@@ -270,11 +270,11 @@ impl RegistryClient {
     /// Returns a [`CliError`] that names the file that could not be deleted.
     pub fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
         self.delete_own_copy(forest)?;
-        self.cache(&cluster_record::document_paths(forest).file, None);
+        self.cache(&cluster_record::file_paths(forest).file, None);
         if self.is_built_in {
             self.cache(&self.files.file, None);
         }
-        let documents = [cluster_record::document_paths(forest), signed_document::document_paths(forest)];
+        let documents = [cluster_record::file_paths(forest), signed_document::document_paths(forest)];
         let names = match self.backend.list(RECORD_DIR) {
             Ok(names) => names,
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),

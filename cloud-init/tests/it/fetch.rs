@@ -16,7 +16,7 @@ use super::{DIGEST, example_inputs, render};
 const FAKE_BINARY: &str = "hello\n";
 
 #[derive(Deserialize)]
-struct CloudInitConfigDocument {
+struct CloudConfig {
     write_files: Vec<CloudInitWriteFile>,
 }
 
@@ -59,7 +59,7 @@ fn serve(statuses: &'static [u16]) -> (String, thread::JoinHandle<Option<String>
 /// Writes the files of the user data as cloud-init would, with all paths moved below `dir` and the agent downloaded
 /// from `url`. The simulated cloud covers TLS and name lookups.
 fn write_files(dir: &Path, user_data: &str, url: &str) {
-    let config: CloudInitConfigDocument = serde_saphyr::from_str(user_data).unwrap();
+    let config: CloudConfig = serde_saphyr::from_str(user_data).unwrap();
     let relocate = |line: &str| {
         if line.starts_with("url = ") {
             return format!("url = \"{url}\"\n");

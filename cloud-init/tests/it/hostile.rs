@@ -10,7 +10,7 @@ use super::{example_inputs, render};
 /// The user data as cloud-init parses it.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct CloudInitConfigDocument {
+struct CloudConfig {
     write_files: Vec<CloudInitWriteFile>,
 }
 
@@ -22,7 +22,7 @@ struct CloudInitWriteFile {
     content: String,
 }
 
-impl CloudInitConfigDocument {
+impl CloudConfig {
     fn parse(text: &str) -> Self {
         serde_saphyr::from_str(text).unwrap_or_else(|err| panic!("{err}:\n{text}"))
     }
@@ -118,12 +118,12 @@ proptest! {
         inputs.share.source = format!("//box.example/backup/x{subdir}");
         // Another test covers rejected values.
         prop_assume!(inputs.render().is_ok());
-        let config = CloudInitConfigDocument::parse(&render(&inputs));
+        let config = CloudConfig::parse(&render(&inputs));
         prop_assert_eq!(config.file("/etc/morpheus/storagebox.password"), &password);
         let agent: AgentYaml = serde_saphyr::from_str(config.file("/etc/morpheus/agent.yaml")).unwrap();
         prop_assert_eq!(agent.share.source, inputs.share.source);
         prop_assert_eq!(agent.share.username, username);
-        let example = CloudInitConfigDocument::parse(&render(&example_inputs()));
+        let example = CloudConfig::parse(&render(&example_inputs()));
         prop_assert_eq!(config.scripts(), example.scripts());
     }
 }

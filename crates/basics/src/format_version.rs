@@ -1,4 +1,4 @@
-//! The key with which a JSON or YAML document declares its format. A document without it has format 1.
+//! The key with which a JSON or YAML file declares its format. A file without it has format 1.
 //!
 //! A reader checks the version before it parses anything else. Otherwise the work of a later release would look damaged,
 //! and might be repaired. `docs/reference/compatibility.md` lists all formats.
@@ -15,7 +15,7 @@ pub const KEY: &str = "format_version";
 /// The only version that this build reads and writes.
 pub const SUPPORTED_VERSION: u64 = 1;
 
-/// Error returned for a document that declares another format. Any node can write the value, so the message limits its
+/// Error returned for a file that declares another format. Any node can write the value, so the message limits its
 /// length.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the file has format {found:.40}, but this build reads only format {}", SUPPORTED_VERSION)]
@@ -23,7 +23,7 @@ pub struct UnsupportedFormat {
     found: String,
 }
 
-/// Checks a `version` as it is written in a document.
+/// Checks a `version` as it is written in a file.
 ///
 /// # Errors
 /// Fails for any version other than the supported one.
@@ -34,7 +34,7 @@ pub fn check(version: &str) -> Result<(), UnsupportedFormat> {
     Err(UnsupportedFormat { found: version.to_owned() })
 }
 
-/// Checks the format that a JSON document declares. Invalid JSON passes, and is left to the document's own parser.
+/// Checks the format that a JSON file declares. Invalid JSON passes, and is left to the file's own parser.
 ///
 /// # Errors
 /// Fails if [`KEY`] is present and is not the integer [`SUPPORTED_VERSION`].
@@ -52,7 +52,7 @@ pub fn check_json(bytes: &[u8]) -> Result<(), UnsupportedFormat> {
 
 /// Finds a `format_version` other than [`SUPPORTED_VERSION`] in the root object.
 ///
-/// A derived `Deserialize` would fail on a repeated key, and the document would then pass as invalid JSON.
+/// A derived `Deserialize` would fail on a repeated key, and the file would then pass as invalid JSON.
 struct FormatVersionVisitor;
 
 impl<'de> Visitor<'de> for FormatVersionVisitor {

@@ -136,7 +136,7 @@ reasons! {
     /// The registry or the cluster record holds something that no member has signed, or did so in the last minute. It is
     /// ignored, and the agents remove it.
     ShareTampered = "share_tampered", "find out who can write to the share, and change its password";
-    /// A document on the share or a backup has a format that this build cannot read. The file is
+    /// A file on the share or a backup has a format that this build cannot read. The file is
     /// left unchanged, and running servers continue.
     ShareFormat = "share_format", "upgrade forest-agent and morpheus to a version that reads this format";
     /// registry.json or its directory cannot be read.

@@ -30,7 +30,7 @@ const NAMED_ACCOUNTS_KEY: &str = "named_accounts";
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
 #[must_use]
-pub fn document_paths(forest: &ForestId) -> SharedFilePaths {
+pub fn file_paths(forest: &ForestId) -> SharedFilePaths {
     SharedFilePaths::new(&format!("{RECORD_DIR}/{forest}.json"))
 }
 
@@ -80,18 +80,18 @@ pub struct SharedClusterRecord {
 /// The cluster record (a forest's membership state) as a file on the share. It has no typed content
 /// until the forest is bootstrapped.
 #[derive(Clone, PartialEq)]
-pub struct ClusterRecordDocument {
+pub struct ClusterRecordFile {
     json: Map<String, Value>,
     record: Option<SharedClusterRecord>,
 }
 
-impl fmt::Debug for ClusterRecordDocument {
+impl fmt::Debug for ClusterRecordFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ClusterRecordDocument").field(&self.record).finish()
+        f.debug_tuple("ClusterRecordFile").field(&self.record).finish()
     }
 }
 
-impl ClusterRecordDocument {
+impl ClusterRecordFile {
     /// Returns the typed content of the cluster record, or `None` if the forest is not bootstrapped.
     #[must_use]
     pub fn record(&self) -> Option<&SharedClusterRecord> {
@@ -193,7 +193,7 @@ impl ClusterRecordDocument {
     }
 }
 
-impl SharedFile for ClusterRecordDocument {
+impl SharedFile for ClusterRecordFile {
     fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError> {
         Self::from_json(parse_object(bytes)?)
     }

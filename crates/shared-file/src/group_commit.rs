@@ -1,7 +1,7 @@
 //! Group commit: a waiting updater submits its change as an intent, and the lease holder commits it together with its
 //! own change.
 //!
-//! An intent is a file named `.registry.intent.NONCE.DOCUMENT` that contains an idempotent change. The holder applies
+//! An intent is a file named `.registry.intent.NONCE.FILE` that contains an idempotent change. The holder applies
 //! the pending intents *before* its own change, commits everything at once, and removes them. Intents are only an
 //! optimization: the submitter verifies the result, and takes the lease itself if its change is missing. If a process
 //! dies and leaves an intent, the next holder applies it once. It still cannot undo the removal of a node.

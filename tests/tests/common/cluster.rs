@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use forest_core::cluster_record::{ClusterRecordDocument, SharedClusterRecord};
+use forest_core::cluster_record::{ClusterRecordFile, SharedClusterRecord};
 use forest_shared_file::SharedFile as _;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -71,7 +71,7 @@ impl TestForest {
 
     pub(crate) fn cluster_record(&self) -> SharedClusterRecord {
         let path = self.share.path().join("share/secrets/grove.json");
-        ClusterRecordDocument::parse(&fs::read(path).unwrap()).unwrap().record().unwrap().clone()
+        ClusterRecordFile::parse(&fs::read(path).unwrap()).unwrap().record().unwrap().clone()
     }
 
     pub(crate) fn client_addresses(&self) -> Vec<SocketAddr> {

@@ -15,7 +15,7 @@ use forest_core::backup::{
     decrypt_reader,
 };
 use forest_core::backup_location::BackupId;
-use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::cluster_record::{self, ClusterRecordFile};
 use forest_core::health::HealthReport;
 use forest_core::keys::{NodeKey, OperatorKey};
 use forest_core::node_files::node_info;
@@ -184,7 +184,7 @@ fn sample_registry_has_the_signed_entries_of_both_nodes() {
 
 #[test]
 fn sample_cluster_record_is_signed_and_names_the_founder_and_the_witness() {
-    let file: ClusterRecordDocument = read_from_share(&cluster_record::document_paths(&grove()));
+    let file: ClusterRecordFile = read_from_share(&cluster_record::file_paths(&grove()));
     let verified = file.verified(sealed_document().content(), None);
 
     assert_eq!(verified.problem, None);

@@ -43,8 +43,8 @@ pub fn check(state_dir: &Path) -> Result<(), Fault> {
         Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(()),
         Err(err) => return Err(state_dir_fault(format!("cannot read {}: {err}", path.display()), &err)),
     };
-    let document: Value = serde_json::from_slice(&bytes).unwrap_or_default();
-    match document.get(VERSION_KEY) {
+    let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    match json.get(VERSION_KEY) {
         Some(version) if *version != VERSION => {
             let message = format!(
                 "{} records state format {version}, but this forest-agent reads only format {VERSION}",

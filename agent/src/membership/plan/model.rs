@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forest_basics::testing::sampling;
-use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::cluster_record::ClusterRecordFile;
 use forest_jetstream::system::MetaGroupMember;
 use forest_shared_file::SharedFile;
 use jiff::Timestamp;
@@ -31,7 +31,7 @@ struct SimulatedNatsServer {
 struct SimulatedNodeState {
     agent_running: bool,
     registered: bool,
-    cache: Option<(ClusterRecordDocument, BTreeSet<String>)>,
+    cache: Option<(ClusterRecordFile, BTreeSet<String>)>,
     marker: Option<MetaGroupJoinProgress>,
     engine: SimulatedNatsServer,
     witnesses: BTreeMap<String, SimulatedNatsServer>,
@@ -40,7 +40,7 @@ struct SimulatedNodeState {
 #[derive(Debug, Clone)]
 struct ForestPropertyTestModel {
     nodes: BTreeMap<String, SimulatedNodeState>,
-    share: Option<(ClusterRecordDocument, BTreeSet<String>)>,
+    share: Option<(ClusterRecordFile, BTreeSet<String>)>,
     share_unreachable: bool,
     voters: BTreeSet<String>,
     leader: Option<String>,
@@ -68,7 +68,7 @@ impl ForestPropertyTestModel {
         let nodes = (1..=count).map(|n| (format!("n{n}"), SimulatedNodeState::default())).collect();
         Self {
             nodes,
-            share: Some((ClusterRecordDocument::empty(), BTreeSet::new())),
+            share: Some((ClusterRecordFile::empty(), BTreeSet::new())),
             share_unreachable: false,
             voters: BTreeSet::new(),
             leader: None,
@@ -131,33 +131,32 @@ impl ForestPropertyTestModel {
             return;
         }
         let fresh = !self.share_unreachable;
-        if let (true, Some((document, entries))) = (fresh, &mut self.share) {
+        if let (true, Some((file, entries))) = (fresh, &mut self.share) {
             let has_other_nodes = entries.iter().any(|entry| entry != id);
             let cached = node.cache.as_ref().is_some_and(|(cached, _)| cached.record().is_some());
-            match (document.record().is_some(), cached, has_other_nodes) {
+            match (file.record().is_some(), cached, has_other_nodes) {
                 (false, false, false) => {
                     node.marker = Some(MetaGroupJoinProgress {
                         bootstrap_id: format!("f-{id}"),
                         phase: MetaGroupJoinPhase::Bootstrapping,
                     });
                     let bootstrap_id = format!("f-{id}");
-                    *document = document
-                        .bootstrap(&id.parse().unwrap(), &bootstrap_id, Timestamp::UNIX_EPOCH)
-                        .unwrap();
+                    *file =
+                        file.bootstrap(&id.parse().unwrap(), &bootstrap_id, Timestamp::UNIX_EPOCH).unwrap();
                     if self.planted_together {
-                        *document = document.with_pair_bootstrap().unwrap();
+                        *file = file.with_pair_bootstrap().unwrap();
                     }
                     self.founders.insert(id.to_owned());
                 }
-                (false, true, _) => *document = node.cache.clone().unwrap().0,
+                (false, true, _) => *file = node.cache.clone().unwrap().0,
                 (true, _, _) | (false, false, true) => {}
             }
             entries.insert(id.to_owned());
             node.registered = true;
-            node.cache = Some((document.clone(), entries.clone()));
+            node.cache = Some((file.clone(), entries.clone()));
         }
         let empty = BTreeSet::new();
-        let record = node.cache.as_ref().and_then(|(document, _)| document.record().cloned());
+        let record = node.cache.as_ref().and_then(|(file, _)| file.record().cloned());
         let entries = node.cache.as_ref().map_or(&empty, |(_, entries)| entries).clone();
         let plan = self.plan(id, &node, record.as_ref(), &entries, fresh);
         if let (Some(phase), Some(record)) = (plan.phase, &record) {
@@ -175,20 +174,16 @@ impl ForestPropertyTestModel {
         }
         if let NextClusterJoinAction::AcquireJoinSlot(stale) = &plan.engine {
             let expected_voters = expected_voter_count(entries.len(), !node.engine.has_store);
-            self.update_document(|document| {
-                document.acquire_join_slot(&id.parse().unwrap(), expected_voters, stale)
-            });
+            self.update_file(|file| file.acquire_join_slot(&id.parse().unwrap(), expected_voters, stale));
         }
         if plan.engine == NextClusterJoinAction::BecomeBootstrapPeer {
-            self.update_document(|document| document.set_bootstrap_peer(&id.parse().unwrap()));
+            self.update_file(|file| file.set_bootstrap_peer(&id.parse().unwrap()));
         }
         if plan.releases_join_slot {
             let group = self.meta_group();
-            self.update_document(|document| {
-                complete_join(document, &id.parse().unwrap(), &entries, group.as_ref())
-            });
+            self.update_file(|file| complete_join(file, &id.parse().unwrap(), &entries, group.as_ref()));
         }
-        self.update_document(|document| document.withdraw_granted_slots(&plan.expired_grants));
+        self.update_file(|file| file.withdraw_granted_slots(&plan.expired_grants));
         self.apply_witness_plan(&mut node, id, &plan.witness);
         self.nodes.insert(id.to_owned(), node);
     }
@@ -264,19 +259,17 @@ impl ForestPropertyTestModel {
             }
             QuorumWitnessPlan::BootstrapWithWitness(peer) => {
                 self.bootstrap_peer_overdue |= peer.is_some();
-                self.update_document(|document| {
-                    document.fall_back_to_witness(&id.parse().unwrap(), peer.as_deref())
-                });
+                self.update_file(|file| file.fall_back_to_witness(&id.parse().unwrap(), peer.as_deref()));
             }
             QuorumWitnessPlan::AssignHere => {
-                self.update_document(|document| document.assign_witness(&id.parse().unwrap()));
+                self.update_file(|file| file.assign_witness(&id.parse().unwrap()));
             }
             QuorumWitnessPlan::PeerRemoveOrphan(name) => {
                 assert!(self.voters.len() > MIN_NODES_WITHOUT_WITNESS && name.starts_with('w'));
                 self.voters.remove(name);
             }
             QuorumWitnessPlan::MarkRetiring(assignment) => {
-                self.update_document(|document| document.retire_witness(&assignment.name));
+                self.update_file(|file| file.retire_witness(&assignment.name));
             }
             QuorumWitnessPlan::StepDown(assignment) => {
                 assert_eq!(self.leader.as_deref(), Some(assignment.name.as_str()));
@@ -294,16 +287,16 @@ impl ForestPropertyTestModel {
             }
             QuorumWitnessPlan::Unassign(assignment) => {
                 node.witnesses.remove(&assignment.name);
-                self.update_document(|document| document.unassign_witness(&assignment.name));
+                self.update_file(|file| file.unassign_witness(&assignment.name));
             }
         }
     }
 
-    fn update_document(&mut self, change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument>) {
-        if let Some((document, _)) = &mut self.share
-            && let Some(next) = change(document)
+    fn update_file(&mut self, change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile>) {
+        if let Some((file, _)) = &mut self.share
+            && let Some(next) = change(file)
         {
-            *document = next;
+            *file = next;
         }
     }
 
@@ -402,10 +395,10 @@ proptest! {
         prop_assert!(forest.leader.is_some());
         let has_leftover = forest.nodes.values().flat_map(|node| node.witnesses.keys()).any(|name| !expected_voters.contains(name));
         prop_assert!(!has_leftover, "a witness is left over");
-        let document = &forest.share.as_ref().unwrap().0;
-        prop_assert!(!document.record().unwrap().is_pair_bootstrap, "the bootstrap did not finish");
+        let file = &forest.share.as_ref().unwrap().0;
+        prop_assert!(!file.record().unwrap().is_pair_bootstrap, "the bootstrap did not finish");
         if together && !forest.bootstrap_peer_overdue {
-            prop_assert_eq!(document.possible_witness_names(["n1"]).count(), 0, "an unnecessary witness was started");
+            prop_assert_eq!(file.possible_witness_names(["n1"]).count(), 0, "an unnecessary witness was started");
         }
     }
 }

@@ -1,4 +1,4 @@
-use forest_core::cluster_record::{ClusterRecordDocument, LeavingNode, NodeLeaveStage};
+use forest_core::cluster_record::{ClusterRecordFile, LeavingNode, NodeLeaveStage};
 use forest_jetstream::system::MetaGroupMember;
 use forest_shared_file::SharedFile;
 use jiff::Timestamp;
@@ -10,8 +10,8 @@ use super::*;
 pub(super) fn record(witness_host: Option<&str>) -> SharedClusterRecord {
     let node = |id: &str| id.parse().unwrap();
     let bootstrapped =
-        ClusterRecordDocument::empty().bootstrap(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
-    let document = match witness_host {
+        ClusterRecordFile::empty().bootstrap(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
+    let file = match witness_host {
         Some("n1") => bootstrapped,
         None => bootstrapped.unassign_witness("w-n1-1").unwrap(),
         Some(other) => {
@@ -19,7 +19,7 @@ pub(super) fn record(witness_host: Option<&str>) -> SharedClusterRecord {
             no_witness.assign_witness(&node(other)).unwrap()
         }
     };
-    document.record().unwrap().clone()
+    file.record().unwrap().clone()
 }
 
 #[derive(Debug, Clone)]
@@ -311,9 +311,8 @@ fn quorum_witness_steps_down_is_peer_removed_and_stops_once_there_are_three_node
 
 /// Returns the cluster record of a forest whose witness is marked as retiring.
 fn retiring_record() -> SharedClusterRecord {
-    let bootstrapped = ClusterRecordDocument::empty()
-        .bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH)
-        .unwrap();
+    let bootstrapped =
+        ClusterRecordFile::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
     bootstrapped.retire_witness("w-n1-1").unwrap().record().unwrap().clone()
 }
 
@@ -583,17 +582,16 @@ proptest! {
 #[test]
 fn joined_node_also_releases_the_granted_slots_of_current_members() {
     let node = |id: &str| id.parse::<NodeId>().unwrap();
-    let mut document =
-        ClusterRecordDocument::empty().bootstrap(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
+    let mut file = ClusterRecordFile::empty().bootstrap(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
     for id in ["n2", "n3", "n4"] {
-        document = document.grant_join_slot(&node(id), Some(20)).unwrap();
+        file = file.grant_join_slot(&node(id), Some(20)).unwrap();
     }
-    document = document.acquire_join_slot(&node("n5"), Some(20), &[]).unwrap();
+    file = file.acquire_join_slot(&node("n5"), Some(20), &[]).unwrap();
     let members =
         ["n2", "n3", "n4", "n5"].map(|name| MetaGroupMember { name: name.to_owned(), current: name != "n4" });
     let group = MetaGroup { leader: "n1".to_owned(), members: members.into() };
 
-    let released = complete_join(&document, &node("n2"), &BTreeSet::new(), Some(&group)).unwrap();
+    let released = complete_join(&file, &node("n2"), &BTreeSet::new(), Some(&group)).unwrap();
 
     let holders: Vec<_> =
         released.record().unwrap().join_slots.iter().map(|slot| slot.node.as_str()).collect();

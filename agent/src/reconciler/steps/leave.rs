@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::cluster_record::{ClusterRecordDocument, NodeLeaveStage, SharedClusterRecord};
+use forest_core::cluster_record::{ClusterRecordFile, NodeLeaveStage, SharedClusterRecord};
 use forest_core::registry;
 use forest_core::signed_document::StatementKey;
 use forest_core::streams::format_name_list;
@@ -184,7 +184,7 @@ impl NodeLeaveReconcileStep {
     async fn update_secrets(
         &self,
         share: &ObservedShare,
-        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
+        change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
     ) -> Result<(), Fault> {
         self.secrets_store.update(share_dir(share)?, change).await.map(drop)
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::cluster_record::{self, ClusterRecordFile};
 use forest_core::registry::{
     self, ComputedNodeRegistration, NodeLivenessResults, NodePorts, NodeRegistration, RegistrationError,
     Registry, RegistryEntryAction, RegistryNodeEntry, VerifiedRegistry, register,
@@ -390,10 +390,10 @@ fn is_forest_directory(
     settings: &AgentSettings,
     timeouts: &RegistryTimeouts,
 ) -> bool {
-    let files = cluster_record::document_paths(&settings.forest);
+    let files = cluster_record::file_paths(&settings.forest);
     let bootstrap_id =
-        |secrets: &ClusterRecordDocument| secrets.record().map(|record| record.bootstrap_id.clone());
-    let shared = forest_shared_file::read::<ClusterRecordDocument>(backend, &SystemClock, timeouts, &files);
+        |secrets: &ClusterRecordFile| secrets.record().map(|record| record.bootstrap_id.clone());
+    let shared = forest_shared_file::read::<ClusterRecordFile>(backend, &SystemClock, timeouts, &files);
     let shared = shared.ok().and_then(|parsed| bootstrap_id(&parsed.value));
     shared.is_some() && shared == read_cached_record(&settings.state_dir).as_ref().and_then(bootstrap_id)
 }

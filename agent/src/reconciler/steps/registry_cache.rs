@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_basics::error::format_chain;
 use forest_basics::id::{ForestId, NodeId};
-use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::cluster_record::ClusterRecordFile;
 use forest_core::registry::Registry;
 use forest_host::atomic_file::{create_parent_dirs, write_atomic};
 use forest_shared_file::SharedFile;
@@ -20,14 +20,13 @@ use crate::reconciler::steps::run_blocking;
 const RECORD_CACHE_FILE: &str = StateFileKind::ClusterRecordCache.name();
 
 /// Returns the cached cluster record as it was signed.
-pub(super) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordDocument> {
-    let cached =
-        ClusterRecordDocument::parse(&std::fs::read(state_dir.join(RECORD_CACHE_FILE)).ok()?).ok()?;
+pub(super) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordFile> {
+    let cached = ClusterRecordFile::parse(&std::fs::read(state_dir.join(RECORD_CACHE_FILE)).ok()?).ok()?;
     cached.record().is_some().then_some(cached)
 }
 
 /// Caches the verified cluster record. Blocks.
-pub(super) fn cache_record(state_dir: &Path, record: &ClusterRecordDocument) {
+pub(super) fn cache_record(state_dir: &Path, record: &ClusterRecordFile) {
     if read_cached_record(state_dir).as_ref() != Some(record)
         && let Err(err) = write_atomic(&state_dir.join(RECORD_CACHE_FILE), record.render().as_bytes(), 0o600)
     {

@@ -8,7 +8,7 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_core::cluster_record::{self, ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
+use forest_core::cluster_record::{self, ClusterRecordFile, ClusterRecordProblem, VerifiedClusterRecord};
 use forest_core::nats::account::DEFAULT_ACCOUNT;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
@@ -79,7 +79,7 @@ impl SecretsStore {
     pub async fn update(
         &self,
         dir: &OpenedShare,
-        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
+        change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
     ) -> Result<bool, Fault> {
         self.write(dir, move |_, record| Ok(change(record))).await
     }
@@ -88,13 +88,13 @@ impl SecretsStore {
     ///
     /// # Errors
     /// Fails if the file is corrupt or unreadable.
-    pub async fn read_current(&self, dir: &OpenedShare) -> Result<ClusterRecordDocument, Fault> {
+    pub async fn read_current(&self, dir: &OpenedShare) -> Result<ClusterRecordFile, Fault> {
         let read = self.read(dir).await?;
         read.error.map_or(Ok(read.view.record), |err| Err(to_fault(&err)))
     }
 
     fn paths(&self) -> SharedFilePaths {
-        cluster_record::document_paths(&self.registrar.settings.forest)
+        cluster_record::file_paths(&self.registrar.settings.forest)
     }
 
     async fn read(&self, dir: &OpenedShare) -> Result<ClusterRecordRead, Fault> {
@@ -106,8 +106,8 @@ impl SecretsStore {
             let (file, error) =
                 match forest_shared_file::read(&*verifier.backend, &SystemClock, &timeouts, &files) {
                     Ok(parsed) => (parsed.value, None),
-                    Err(FileReadError::Missing(_)) => (ClusterRecordDocument::empty(), None),
-                    Err(err) => (ClusterRecordDocument::empty(), Some(err)),
+                    Err(FileReadError::Missing(_)) => (ClusterRecordFile::empty(), None),
+                    Err(err) => (ClusterRecordFile::empty(), Some(err)),
                 };
             ClusterRecordRead { view: verifier.verify_record(&file), verifier, error }
         };
@@ -117,16 +117,13 @@ impl SecretsStore {
     async fn write(
         &self,
         dir: &OpenedShare,
-        mut change: impl FnMut(
-            &mut ShareVerifier,
-            &ClusterRecordDocument,
-        ) -> Result<Option<ClusterRecordDocument>, Fault>
+        mut change: impl FnMut(&mut ShareVerifier, &ClusterRecordFile) -> Result<Option<ClusterRecordFile>, Fault>
         + Send
         + 'static,
     ) -> Result<bool, Fault> {
         let mut verifier = self.registrar.verifier(dir).await?;
         let cached = verifier.known_record().cloned();
-        let change = move |file: &ClusterRecordDocument| {
+        let change = move |file: &ClusterRecordFile| {
             let view = verifier.verify_record(file);
             verifier.require_writable()?;
             let changed = change(&mut verifier, &view.record)?;
@@ -142,7 +139,7 @@ impl SecretsStore {
     }
 
     /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.
-    fn bootstrap(&self, verifier: &mut ShareVerifier) -> Result<Option<ClusterRecordDocument>, Fault> {
+    fn bootstrap(&self, verifier: &mut ShareVerifier) -> Result<Option<ClusterRecordFile>, Fault> {
         let NodeRegistrar { settings, timeouts, .. } = &self.registrar;
         let file = match forest_shared_file::read(
             &*verifier.backend,
@@ -172,7 +169,7 @@ impl SecretsStore {
         // Write the marker first, because without it no node would be allowed to start the first server.
         JoinMarkerFile::new(settings).write_phase(&bootstrap_id, MetaGroupJoinPhase::Bootstrapping)?;
         let mut record =
-            ClusterRecordDocument::empty().bootstrap(&settings.node, &bootstrap_id, Timestamp::now());
+            ClusterRecordFile::empty().bootstrap(&settings.node, &bootstrap_id, Timestamp::now());
         if self.can_use_named_accounts()? {
             record = record.and_then(|record| record.with_named_accounts());
         }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::cluster_record::{ClusterRecordDocument, QuorumWitnessAssignment};
+use forest_core::cluster_record::{ClusterRecordFile, QuorumWitnessAssignment};
 use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildProcessControlRequest;
 use forest_jetstream::client::CachedNatsClient;
@@ -259,7 +259,7 @@ impl QuorumWitnessReconcileStep {
     async fn update_secrets(
         &self,
         share: &ObservedShare,
-        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
+        change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
     ) -> Result<(), Fault> {
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));

@@ -10,7 +10,7 @@ use forest_basics::format_version;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::backup::BackupStorage;
-use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::cluster_record::{self, ClusterRecordFile};
 use forest_core::registry::Registry;
 use forest_core::rpc::ShareCopies;
 use forest_shared_file::remote::{FileOperation, FileReply, RemoteBackend, ShareChannel, ShareFailure};
@@ -63,7 +63,7 @@ impl RegistryClient {
         let _ = self.read_unverified().and(self.read_cluster_record(forest));
         ShareCopies {
             registry: self.read_cache(&self.files.file),
-            cluster_record: self.read_cache(&cluster_record::document_paths(forest).file),
+            cluster_record: self.read_cache(&cluster_record::file_paths(forest).file),
         }
     }
 
@@ -74,10 +74,9 @@ impl RegistryClient {
         {
             self.cache_registry(&registry);
         }
-        if let Some(Ok(record)) =
-            copies.cluster_record.map(|text| ClusterRecordDocument::parse(text.as_bytes()))
+        if let Some(Ok(record)) = copies.cluster_record.map(|text| ClusterRecordFile::parse(text.as_bytes()))
         {
-            self.cache(&cluster_record::document_paths(forest).file, Some(record.render()));
+            self.cache(&cluster_record::file_paths(forest).file, Some(record.render()));
         }
     }
 

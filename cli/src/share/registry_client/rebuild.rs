@@ -2,7 +2,7 @@
 
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
-use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::cluster_record::{self, ClusterRecordFile};
 use forest_core::registry::Registry;
 use forest_core::signed_document::{self, RECORD_DIR, SignedForestDocument};
 use forest_shared_file::rebuild::{clear_update_obstacles, quarantine_unusable};
@@ -17,7 +17,7 @@ impl RegistryClient {
         clear_update_obstacles(&*self.backend, RECORD_DIR)?;
         self.ensure_directory(RECORD_DIR)?;
         self.quarantine::<Registry>(&self.files)?;
-        self.quarantine::<ClusterRecordDocument>(&cluster_record::document_paths(forest))?;
+        self.quarantine::<ClusterRecordFile>(&cluster_record::file_paths(forest))?;
         self.quarantine::<SignedForestDocument>(&signed_document::document_paths(forest))?;
         match self.update(|_| Ok(None)) {
             // This update only repairs the registry from its last good copy, which may be padded beyond the size limit.

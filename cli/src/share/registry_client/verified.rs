@@ -4,7 +4,7 @@
 //! can tell (`observe::share`).
 
 use forest_basics::id::ForestId;
-use forest_core::cluster_record::{self, ClusterRecordDocument, VerifiedClusterRecord};
+use forest_core::cluster_record::{self, ClusterRecordFile, VerifiedClusterRecord};
 use forest_core::registry::{Registry, VerifiedRegistry, edit_forest, remove_forest};
 use forest_shared_file::{FileReadError, RegistryTimeouts, SharedFile as _, SystemClock, read};
 use jiff::Timestamp;
@@ -58,9 +58,9 @@ impl RegistryClient {
     /// # Errors
     /// Fails if the share is not accessible, and like [`Self::read_signed`].
     pub(crate) fn read_cluster_record(&self, forest: &ForestId) -> Result<VerifiedClusterRecord, CliError> {
-        let files = cluster_record::document_paths(forest);
+        let files = cluster_record::file_paths(forest);
         let timeouts = RegistryTimeouts::default();
-        let file = match read::<ClusterRecordDocument>(&*self.backend, &SystemClock, &timeouts, &files) {
+        let file = match read::<ClusterRecordFile>(&*self.backend, &SystemClock, &timeouts, &files) {
             Ok(parsed) => {
                 if self.is_built_in {
                     self.cache(&files.file, Some(parsed.value.render()));
@@ -68,7 +68,7 @@ impl RegistryClient {
                 parsed.value
             }
             Err(FileReadError::Unreadable(err)) => self.cached_instead(&files.file, err.into())?,
-            Err(_) => ClusterRecordDocument::empty(),
+            Err(_) => ClusterRecordFile::empty(),
         };
         Ok(file.verified(&self.read_signed(forest)?, None))
     }

@@ -13,7 +13,7 @@ use forest_basics::id::NodeId;
 use serde_json::Value;
 
 use super::join_slots::BOOTSTRAP_PAIR_KEY;
-use super::{ClusterRecordDocument, SharedClusterRecord};
+use super::{ClusterRecordFile, SharedClusterRecord};
 
 impl SharedClusterRecord {
     /// Returns the bootstrap peer (the forest's second node) while it is forming the meta group with the founder.
@@ -33,7 +33,7 @@ impl SharedClusterRecord {
     }
 }
 
-impl ClusterRecordDocument {
+impl ClusterRecordFile {
     /// Changes the result of [`Self::bootstrap`] to wait for a second node (bootstrap peer) instead of starting the
     /// first witness.
     #[must_use]
@@ -73,8 +73,8 @@ mod tests {
         format!("n{number}").parse().unwrap()
     }
 
-    fn awaiting_peer() -> ClusterRecordDocument {
-        ClusterRecordDocument::empty()
+    fn awaiting_peer() -> ClusterRecordFile {
+        ClusterRecordFile::empty()
             .bootstrap(&node(1), "f", Timestamp::UNIX_EPOCH)
             .unwrap()
             .with_pair_bootstrap()
@@ -108,7 +108,7 @@ mod tests {
     fn cluster_bootstrap_ends_permanently_when_the_second_node_releases_its_join_reservation() {
         let bootstrapped =
             awaiting_peer().set_bootstrap_peer(&node(2)).unwrap().release_join_slot(&node(2)).unwrap();
-        assert_eq!(ClusterRecordDocument::parse(bootstrapped.render().as_bytes()).unwrap(), bootstrapped);
+        assert_eq!(ClusterRecordFile::parse(bootstrapped.render().as_bytes()).unwrap(), bootstrapped);
         assert_eq!(bootstrapped.set_bootstrap_peer(&node(2)), None);
         assert_eq!(bootstrapped.fall_back_to_witness(&node(1), None), None);
         let later = bootstrapped.acquire_join_slot(&node(2), None, &[]).unwrap();

@@ -9,7 +9,7 @@ use forest_basics::id::NodeId;
 use forest_shared_file::CorruptFileError;
 use serde_json::{Map, Value, json};
 
-use super::{ClusterRecordDocument, parse_url_safe};
+use super::{ClusterRecordFile, parse_url_safe};
 
 /// Cluster record key that is `true` until the forest's first two nodes have elected a leader or the founder has
 /// started a witness.
@@ -67,7 +67,7 @@ pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[ClusterJo
     json.insert(JOIN_SLOTS_KEY.to_owned(), slots.collect());
 }
 
-impl ClusterRecordDocument {
+impl ClusterRecordFile {
     /// Gives `node` a join slot (a permit to join the meta group) and revokes the slots of the `stale` nodes.
     /// `expected_voters` is `None` for an exclusive slot.
     ///
@@ -145,19 +145,19 @@ mod tests {
         id.parse().unwrap()
     }
 
-    fn bootstrapped() -> ClusterRecordDocument {
-        ClusterRecordDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+    fn bootstrapped() -> ClusterRecordFile {
+        ClusterRecordFile::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
     }
 
-    fn slot_holders(document: &ClusterRecordDocument) -> Vec<&str> {
-        document.record().unwrap().join_slots.iter().map(|slot| slot.node.as_str()).collect()
+    fn slot_holders(file: &ClusterRecordFile) -> Vec<&str> {
+        file.record().unwrap().join_slots.iter().map(|slot| slot.node.as_str()).collect()
     }
 
     #[test]
     fn granted_slot_can_be_withdrawn_but_an_acquired_one_cannot() {
         let acquired = bootstrapped().acquire_join_slot(&node("n2"), Some(14), &[]).unwrap();
         let both = acquired.grant_join_slot(&node("n3"), Some(14)).unwrap();
-        let parsed = ClusterRecordDocument::parse(both.render().as_bytes()).unwrap();
+        let parsed = ClusterRecordFile::parse(both.render().as_bytes()).unwrap();
         let nodes = ["n2".to_owned(), "n3".to_owned()];
         assert_eq!(slot_holders(&parsed.withdraw_granted_slots(&nodes).unwrap()), ["n2"]);
         assert_eq!(acquired.withdraw_granted_slots(&nodes), None);
@@ -168,7 +168,7 @@ mod tests {
         let n2 = node("n2");
         let n3 = node("n3");
         let first = bootstrapped().acquire_join_slot(&n2, None, &[]).unwrap();
-        assert_eq!(ClusterRecordDocument::parse(first.render().as_bytes()), Ok(first.clone()));
+        assert_eq!(ClusterRecordFile::parse(first.render().as_bytes()), Ok(first.clone()));
         assert_eq!(
             first.acquire_join_slot(&n3, Some(100), &[]),
             None,
@@ -195,7 +195,7 @@ mod tests {
             "four of six voters could form a separate meta group"
         );
         let remaining = third.release_join_slot(&node("n3")).unwrap();
-        let parsed = ClusterRecordDocument::parse(remaining.render().as_bytes()).unwrap();
+        let parsed = ClusterRecordFile::parse(remaining.render().as_bytes()).unwrap();
         assert_eq!(parsed, remaining);
         assert_eq!(slot_holders(&parsed), ["n2", "n4"]);
         let all_released =

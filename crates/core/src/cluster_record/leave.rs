@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    ClusterRecordDocument, QuorumWitnessAssignment, non_null, parse_url_safe, parse_witness, witness_to_json,
+    ClusterRecordFile, QuorumWitnessAssignment, non_null, parse_url_safe, parse_witness, witness_to_json,
 };
 
 /// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`NodeLeaveStage::Moving`].
@@ -58,7 +58,7 @@ impl LeavingNode {
     }
 }
 
-impl ClusterRecordDocument {
+impl ClusterRecordFile {
     /// Records that `node` starts to leave the forest. Returns `None` if a node is already leaving.
     #[must_use]
     pub fn begin_leave(&self, node: &NodeId, now: Timestamp) -> Option<Self> {
@@ -155,12 +155,12 @@ mod tests {
         id.parse().unwrap()
     }
 
-    fn bootstrapped() -> ClusterRecordDocument {
-        ClusterRecordDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+    fn bootstrapped() -> ClusterRecordFile {
+        ClusterRecordFile::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
     }
 
-    fn leaving(document: &ClusterRecordDocument) -> Option<LeavingNode> {
-        document.record().unwrap().leaving.clone()
+    fn leaving(file: &ClusterRecordFile) -> Option<LeavingNode> {
+        file.record().unwrap().leaving.clone()
     }
 
     #[test]
@@ -168,7 +168,7 @@ mod tests {
         let one = node("n1");
         let two = node("n2");
         let started = bootstrapped().begin_leave(&one, Timestamp::UNIX_EPOCH).unwrap();
-        assert_eq!(ClusterRecordDocument::parse(started.render().as_bytes()), Ok(started.clone()));
+        assert_eq!(ClusterRecordFile::parse(started.render().as_bytes()), Ok(started.clone()));
         assert_eq!(started.begin_leave(&two, Timestamp::UNIX_EPOCH), None);
         assert_eq!(started.mark_dead(&two, Timestamp::UNIX_EPOCH), None);
         assert_eq!(started.advance_leave(&two, NodeLeaveStage::Stopped), None);
@@ -204,6 +204,6 @@ mod tests {
     fn cluster_record_with_an_unknown_node_removal_stage_fails_to_parse() {
         let text = bootstrapped().begin_leave(&node("n1"), Timestamp::UNIX_EPOCH).unwrap().render();
         let text = text.replace("\"moving\"", "\"flying\"");
-        assert!(ClusterRecordDocument::parse(text.as_bytes()).unwrap_err().0.contains("leaving.stage"));
+        assert!(ClusterRecordFile::parse(text.as_bytes()).unwrap_err().0.contains("leaving.stage"));
     }
 }

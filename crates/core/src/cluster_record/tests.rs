@@ -6,30 +6,30 @@ fn node(id: &str) -> NodeId {
     id.parse().unwrap()
 }
 
-fn bootstrapped() -> ClusterRecordDocument {
-    ClusterRecordDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+fn bootstrapped() -> ClusterRecordFile {
+    ClusterRecordFile::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
 }
 
-fn to_json(document: &ClusterRecordDocument) -> Value {
-    serde_json::from_str(&document.render()).unwrap()
+fn to_json(file: &ClusterRecordFile) -> Value {
+    serde_json::from_str(&file.render()).unwrap()
 }
 
 #[test]
 fn cluster_bootstrap_can_be_recorded_only_once_and_round_trips_through_json() {
-    let document = bootstrapped();
-    let record = document.record().unwrap();
+    let file = bootstrapped();
+    let record = file.record().unwrap();
     assert_eq!((record.founder.as_str(), record.bootstrap_id.as_str()), ("n1", "boot-1"));
     let assignment =
         QuorumWitnessAssignment { node: "n1".into(), name: "w-n1-1".into(), epoch: 1, retiring: false };
     assert_eq!(record.witness, Some(assignment));
-    assert_eq!(ClusterRecordDocument::parse(document.render().as_bytes()), Ok(document.clone()));
-    assert_eq!(document.bootstrap(&node("n2"), "other", Timestamp::UNIX_EPOCH), None);
+    assert_eq!(ClusterRecordFile::parse(file.render().as_bytes()), Ok(file.clone()));
+    assert_eq!(file.bootstrap(&node("n2"), "other", Timestamp::UNIX_EPOCH), None);
 }
 
 #[test]
 fn cluster_record_without_a_founder_node_counts_as_not_bootstrapped() {
     for text in ["{}", r#"{"founder":null,"note":1}"#] {
-        assert_eq!(ClusterRecordDocument::parse(text.as_bytes()).unwrap().record(), None);
+        assert_eq!(ClusterRecordFile::parse(text.as_bytes()).unwrap().record(), None);
     }
 }
 
@@ -49,7 +49,7 @@ fn quorum_witness_gets_a_new_server_name_on_every_assignment() {
 
 #[test]
 fn cluster_record_without_a_bootstrap_id_fails_to_parse() {
-    let err = ClusterRecordDocument::parse(br#"{"founder": "n1"}"#).unwrap_err();
+    let err = ClusterRecordFile::parse(br#"{"founder": "n1"}"#).unwrap_err();
     assert!(err.to_string().contains("bootstrap_id"), "{err}");
 }
 
@@ -58,14 +58,14 @@ proptest! {
     fn unknown_json_keys_in_the_cluster_record_survive_updates(key in "[a-z]{12}", value in "\\PC{0,20}") {
         let mut text = to_json(&bootstrapped());
         text[&key] = value.clone().into();
-        let document = ClusterRecordDocument::parse(text.to_string().as_bytes()).unwrap();
-        let unassigned = document.unassign_witness("w-n1-1").unwrap();
+        let file = ClusterRecordFile::parse(text.to_string().as_bytes()).unwrap();
+        let unassigned = file.unassign_witness("w-n1-1").unwrap();
         let reassigned = unassigned.assign_witness(&node("n2")).unwrap();
         prop_assert_eq!(&to_json(&reassigned)[&key], &Value::from(value));
     }
 
     #[test]
     fn parsing_arbitrary_bytes_as_a_cluster_record_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let _ = ClusterRecordDocument::parse(&bytes);
+        let _ = ClusterRecordFile::parse(&bytes);
     }
 }

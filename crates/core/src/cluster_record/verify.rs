@@ -7,7 +7,7 @@
 use forest_shared_file::SharedFile as _;
 use serde_json::{Map, Value};
 
-use super::{ClusterRecordDocument, NAMED_ACCOUNTS_KEY, QuorumWitnessAssignment, join_slots};
+use super::{ClusterRecordFile, NAMED_ACCOUNTS_KEY, QuorumWitnessAssignment, join_slots};
 use crate::registry::statements::{MAX_ADOPTED_COUNTER, counter_at};
 use crate::signed_document::{
     ForestDocument, ForestLifecycleStatus, StatementAuthor, StatementKey, StatementKind, StatementSignature,
@@ -49,11 +49,11 @@ pub enum ClusterRecordProblem {
 #[derive(Debug, Clone, PartialEq)]
 pub struct VerifiedClusterRecord {
     /// The record that is in effect. It is empty if the reader has none.
-    pub record: ClusterRecordDocument,
+    pub record: ClusterRecordFile,
     /// What is wrong with the file that was read.
     pub problem: Option<ClusterRecordProblem>,
     /// The version from which `record` derives, as it was signed. It is empty if that was not seen from a member.
-    signed: ClusterRecordDocument,
+    signed: ClusterRecordFile,
     first_instance: String,
 }
 
@@ -62,7 +62,7 @@ impl VerifiedClusterRecord {
     /// to another forest. Its signer need not be listed any more: a recovery can forget a member, and a node that then
     /// dropped its copy could bootstrap the forest again.
     #[must_use]
-    pub fn from_own_copy(copy: &ClusterRecordDocument, document: &ForestDocument) -> Option<Self> {
+    pub fn from_own_copy(copy: &ClusterRecordFile, document: &ForestDocument) -> Option<Self> {
         if !document.is_signed_for_forest(StatementKind::ClusterRecord, &copy.content(), &copy.signature()?) {
             return None;
         }
@@ -71,7 +71,7 @@ impl VerifiedClusterRecord {
 
     /// Returns the version to keep for [`Self::from_own_copy`], if there is one.
     #[must_use]
-    pub fn signed(&self) -> Option<&ClusterRecordDocument> {
+    pub fn signed(&self) -> Option<&ClusterRecordFile> {
         if self.signed.record().is_some() { Some(&self.signed) } else { None }
     }
 
@@ -79,10 +79,10 @@ impl VerifiedClusterRecord {
     #[must_use]
     pub fn sign(
         &self,
-        mut changed: ClusterRecordDocument,
+        mut changed: ClusterRecordFile,
         document: &ForestDocument,
         key: StatementKey<'_>,
-    ) -> ClusterRecordDocument {
+    ) -> ClusterRecordFile {
         let RecordVersion { revocations, counter: previous } = self.signed.version(document);
         let is_after_revocation = revocations < count_revocations(document);
         let previous = if is_after_revocation { previous.min(MAX_ADOPTED_COUNTER) } else { previous };
@@ -103,11 +103,7 @@ impl VerifiedClusterRecord {
 
     /// Returns the content that solves the file's problem, or `None` if there is no problem or no record.
     #[must_use]
-    pub fn repaired(
-        &self,
-        document: &ForestDocument,
-        key: StatementKey<'_>,
-    ) -> Option<ClusterRecordDocument> {
+    pub fn repaired(&self, document: &ForestDocument, key: StatementKey<'_>) -> Option<ClusterRecordFile> {
         self.problem.and(self.record.record())?;
         // A copy keeps its counter, so that it cannot outrank a version that this reader has missed.
         Some(if self.signed.has_current_signature(document) {
@@ -136,7 +132,7 @@ impl VerifiedClusterRecord {
     }
 
     fn following(
-        signed: &ClusterRecordDocument,
+        signed: &ClusterRecordFile,
         document: &ForestDocument,
         problem: Option<ClusterRecordProblem>,
     ) -> Self {
@@ -159,7 +155,7 @@ fn count_revocations(document: &ForestDocument) -> u64 {
     document.former_members().iter().map(|former| u64::from(former.is_revoked)).sum()
 }
 
-impl ClusterRecordDocument {
+impl ClusterRecordFile {
     /// Verifies this file from the share. `known` is the reader's previous result, whose signature is not checked again.
     ///
     /// A new member's record looks forged under an older document, so read the document after the record.

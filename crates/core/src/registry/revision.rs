@@ -1,17 +1,17 @@
-//! Document revisions, which identify the newer of two copies. Every update increments the revision, because the clocks
+//! File revisions, which identify the newer of two copies. Every update increments the revision, because the clocks
 //! of different machines are not comparable.
 //!
 //! The key `revision` has the form `<lineage>.<count>`. The first part identifies the lineage, and differs for a
-//! document that was recreated from scratch. A program that drops unknown keys drops this one too, which reveals the
+//! file that was recreated from scratch. A program that drops unknown keys drops this one too, which reveals the
 //! loss.
 
 use forest_basics::binary::Sha256;
 use serde_json::{Map, Value};
 
-/// The key of the revision in a document's root object.
+/// The key of the revision in a file's root object.
 pub(crate) const REVISION_KEY: &str = "revision";
 
-/// A shared document's revision: a lineage id, fixed at creation, and an update count.
+/// A shared file's revision: a lineage id, fixed at creation, and an update count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RegistryRevision {
     lineage: String,
@@ -19,19 +19,19 @@ pub(crate) struct RegistryRevision {
 }
 
 impl RegistryRevision {
-    /// Parses the revision of a shared document, if it has a valid one.
+    /// Parses the revision of a shared file, if it has a valid one.
     pub(crate) fn from_json(root: &Map<String, Value>) -> Option<Self> {
         let (lineage, count) = root.get(REVISION_KEY)?.as_str()?.rsplit_once('.')?;
         Some(Self { lineage: lineage.to_owned(), count: count.parse().ok()? })
     }
 
-    /// Returns whether this revision belongs to the same document history (lineage) as `other` and is older.
+    /// Returns whether this revision belongs to the same file history (lineage) as `other` and is older.
     pub(crate) fn is_before(&self, other: &Self) -> bool {
         self.lineage == other.lineage && self.count < other.count
     }
 }
 
-/// Increments the revision of the shared document `next`, which replaces `previous`. A document restored from a newer
+/// Increments the revision of the shared file `next`, which replaces `previous`. A file restored from a newer
 /// copy keeps that copy's revision.
 pub(crate) fn increment_revision(next: &mut Map<String, Value>, previous: &Map<String, Value>) {
     let current = RegistryRevision::from_json(previous);
@@ -45,7 +45,7 @@ pub(crate) fn increment_revision(next: &mut Map<String, Value>, previous: &Map<S
     next.insert(REVISION_KEY.to_owned(), format!("{}.{}", revision.lineage, revision.count).into());
 }
 
-/// Derives the id of a shared document's history (lineage) from its initial content, which is unique because it
+/// Derives the id of a shared file's history (lineage) from its initial content, which is unique because it
 /// contains times, addresses and instance ids.
 fn new_lineage(root: &Map<String, Value>) -> String {
     Sha256::digest(serde_json::to_vec(root).unwrap_or_default()).hex_prefix(4)

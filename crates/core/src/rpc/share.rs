@@ -68,12 +68,8 @@ pub enum ShareOverview {
 /// Returns the paths of the registry, the cluster record and the signed document on a built-in share.
 #[must_use]
 pub fn document_files(forest: &ForestId) -> [String; 3] {
-    [
-        SharedFilePaths::default(),
-        cluster_record::document_paths(forest),
-        signed_document::document_paths(forest),
-    ]
-    .map(|paths| paths.file)
+    [SharedFilePaths::default(), cluster_record::file_paths(forest), signed_document::document_paths(forest)]
+        .map(|paths| paths.file)
 }
 
 /// Returns the operations whose results are in an overview.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use forest_basics::binary::EngineKind;
 use forest_basics::id::{ForestId, NodeId};
-use forest_core::cluster_record::{ClusterRecordDocument, ClusterRecordProblem, VerifiedClusterRecord};
+use forest_core::cluster_record::{ClusterRecordFile, ClusterRecordProblem, VerifiedClusterRecord};
 use forest_core::keys::ca::RootCa;
 use forest_core::keys::{NodeKey, OperatorKey};
 use forest_core::registry::{
@@ -91,21 +91,21 @@ impl SignedForest {
         files.iter().fold(None, |known, file| Some(file.verified(&self.document, known.as_ref()))).unwrap()
     }
 
-    fn read_record(&self, files: &[&ClusterRecordDocument]) -> VerifiedClusterRecord {
+    fn read_record(&self, files: &[&ClusterRecordFile]) -> VerifiedClusterRecord {
         files.iter().fold(None, |known, file| Some(file.verified(&self.document, known.as_ref()))).unwrap()
     }
 
     fn change(
         &self,
-        file: &ClusterRecordDocument,
+        file: &ClusterRecordFile,
         signer: &str,
-        change: impl FnOnce(&ClusterRecordDocument) -> Option<ClusterRecordDocument>,
-    ) -> ClusterRecordDocument {
+        change: impl FnOnce(&ClusterRecordFile) -> Option<ClusterRecordFile>,
+    ) -> ClusterRecordFile {
         self.read_record(&[file]).sign(change(file).unwrap(), &self.document, self.key(signer))
     }
 
-    fn record(&self) -> ClusterRecordDocument {
-        self.change(&ClusterRecordDocument::empty(), "a", |empty| empty.bootstrap(&id("a"), "boot", NOW))
+    fn record(&self) -> ClusterRecordFile {
+        self.change(&ClusterRecordFile::empty(), "a", |empty| empty.bootstrap(&id("a"), "boot", NOW))
     }
 }
 
@@ -262,7 +262,7 @@ fn forged_deleted_or_replayed_cluster_record_is_replaced_with_the_known_one() {
     let joined = forest.change(&joining, "c", |record| record.release_join_slot(&id("c")));
     for (file, problem) in [
         (new.mark_dead(&id("a"), NOW).unwrap(), ClusterRecordProblem::Forged),
-        (ClusterRecordDocument::empty(), ClusterRecordProblem::Missing),
+        (ClusterRecordFile::empty(), ClusterRecordProblem::Missing),
         (old, ClusterRecordProblem::Outdated),
         (joined, ClusterRecordProblem::Outdated),
     ] {
@@ -275,7 +275,7 @@ fn forged_deleted_or_replayed_cluster_record_is_replaced_with_the_known_one() {
 #[test]
 fn cluster_record_of_a_revoked_node_is_signed_again_without_its_claims() {
     let mut forest = SignedForest::new();
-    let first = forest.change(&forest.record(), "a", ClusterRecordDocument::with_named_accounts);
+    let first = forest.change(&forest.record(), "a", ClusterRecordFile::with_named_accounts);
     let hostile = forest.change(&first, "c", |record| {
         let record = edited(record, |json| json["bootstrap_id"] = "canary".into());
         record.mark_dead(&id("b"), NOW)?.acquire_join_slot(&id("c"), None, &[])

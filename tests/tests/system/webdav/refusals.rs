@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Barrier;
 
 use forest_basics::reason::Reason;
-use forest_core::cluster_record::{self, ClusterRecordDocument};
+use forest_core::cluster_record::{self, ClusterRecordFile};
 use forest_core::registry::Registry;
 use forest_core::signed_document::RECORD_DIR;
 use forest_shared_file::{
@@ -275,21 +275,18 @@ fn cluster_secrets_file_is_written_over_webdav_with_the_registry_update_protocol
     let (apache, backend) = start();
     backend.mkdir(RECORD_DIR).unwrap();
     let forest = "grove".parse().unwrap();
-    let options = FileUpdateOptions {
-        files: cluster_record::document_paths(&forest),
-        create_missing: true,
-        intent: None,
-    };
+    let options =
+        FileUpdateOptions { files: cluster_record::file_paths(&forest), create_missing: true, intent: None };
     let founder = "grove-node-1".parse().unwrap();
     let owner = ProcessIdentity::current("test");
     let timeouts = RegistryTimeouts::default();
     for _ in 0..2 {
-        update(&backend, &SystemClock, &owner, &timeouts, &options, |secrets: &ClusterRecordDocument| {
+        update(&backend, &SystemClock, &owner, &timeouts, &options, |secrets: &ClusterRecordFile| {
             Ok::<_, std::convert::Infallible>(secrets.bootstrap(&founder, "bootstrap-id", Timestamp::now()))
         })
         .unwrap();
     }
-    let parsed = read::<ClusterRecordDocument>(&backend, &SystemClock, &timeouts, &options.files).unwrap();
+    let parsed = read::<ClusterRecordFile>(&backend, &SystemClock, &timeouts, &options.files).unwrap();
     assert_eq!(parsed.value.record().unwrap().founder, "grove-node-1");
     let file_count = fs::read_dir(apache.root().join("secrets")).unwrap().count();
     assert_eq!(file_count, 2, "expected the document and its last good copy");

@@ -1,5 +1,5 @@
 use forest_basics::testing::sampling;
-use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::cluster_record::ClusterRecordFile;
 use forest_jetstream::system::MetaGroupMember;
 use forest_shared_file::SharedFile;
 use jiff::Timestamp;
@@ -10,8 +10,8 @@ use crate::membership::join_marker::{MetaGroupJoinPhase, MetaGroupJoinProgress};
 use crate::membership::plan::{self, LocalQuorumWitnessState, NextClusterJoinAction, QuorumWitnessPlan};
 use crate::servers::engine::store::JetStreamStoreContentKind;
 
-fn bootstrapped_document() -> ClusterRecordDocument {
-    ClusterRecordDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
+fn bootstrapped_file() -> ClusterRecordFile {
+    ClusterRecordFile::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
 }
 
 fn group(leader: &str, members: &[(&str, bool)]) -> MetaGroup {
@@ -27,12 +27,12 @@ fn names(count: usize) -> BTreeSet<String> {
 fn plan_for(
     local_node: &str,
     nodes: usize,
-    document: &ClusterRecordDocument,
+    file: &ClusterRecordFile,
     group: Option<&MetaGroup>,
     requested_force: Option<bool>,
 ) -> NodeLeaveAction {
     let nodes = names(nodes);
-    let record = document.record().unwrap();
+    let record = file.record().unwrap();
     next_leave_action(&NodeLeaveInputs {
         local_node,
         nodes: &nodes,
@@ -48,14 +48,14 @@ fn plan_for(
 
 #[test]
 fn leaving_the_cluster_is_refused_for_the_last_node_or_without_quorum_unless_forced() {
-    let document = bootstrapped_document();
+    let file = bootstrapped_file();
     let alone = group("n1", &[("n1", true), ("w-n1-1", true)]);
     assert_eq!(
-        plan_for("n1", 1, &document, Some(&alone), Some(false)),
+        plan_for("n1", 1, &file, Some(&alone), Some(false)),
         NodeLeaveAction::Refuse(NodeLeaveRefusal::LastNode)
     );
-    assert_eq!(plan_for("n1", 1, &document, Some(&alone), Some(true)), NodeLeaveAction::Begin);
-    let no_witness = document.unassign_witness("w-n1-1").unwrap();
+    assert_eq!(plan_for("n1", 1, &file, Some(&alone), Some(true)), NodeLeaveAction::Begin);
+    let no_witness = file.unassign_witness("w-n1-1").unwrap();
     let three = group("n1", &[("n1", true), ("n2", true), ("n3", false)]);
     let refusal = NodeLeaveRefusal::NoQuorum { reachable: 2, total: 3, unreachable: vec!["n3".to_owned()] };
     assert_eq!(plan_for("n1", 3, &no_witness, Some(&three), Some(false)), NodeLeaveAction::Refuse(refusal));
@@ -74,7 +74,7 @@ fn leaving_the_cluster_is_refused_for_the_last_node_or_without_quorum_unless_for
 
 #[test]
 fn quorum_witness_moves_to_a_remaining_node_before_streams_move_off_a_leaving_node() {
-    let leaving = bootstrapped_document().begin_leave(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
+    let leaving = bootstrapped_file().begin_leave(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let two = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true)]);
     assert_eq!(
         plan_for("n1", 2, &leaving, Some(&two), Some(false)),
@@ -96,7 +96,7 @@ fn quorum_witness_moves_to_a_remaining_node_before_streams_move_off_a_leaving_no
 
 #[test]
 fn remaining_node_peer_removes_a_dead_node_and_its_quorum_witness() {
-    let dead = bootstrapped_document().mark_dead(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
+    let dead = bootstrapped_file().mark_dead(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let both = [("n1", false), ("n2", true), ("w-n1-1", false), ("w-n2-2", true)];
     let reassigned = dead.assign_witness(&"n2".parse().unwrap()).unwrap();
     assert_eq!(
@@ -119,7 +119,7 @@ fn remaining_node_peer_removes_a_dead_node_and_its_quorum_witness() {
 /// killed.
 #[derive(Debug, Clone)]
 struct ForestPropertyTestModel {
-    document: ClusterRecordDocument,
+    file: ClusterRecordFile,
     nodes: BTreeSet<String>,
     has_tombstone: bool,
     voters: BTreeSet<String>,
@@ -136,17 +136,16 @@ impl ForestPropertyTestModel {
     /// has its witness.
     fn new(count: usize, leaving_node: usize, witness_host: usize, just_grew: bool) -> Self {
         let nodes = names(count);
-        let mut document = bootstrapped_document().unassign_witness("w-n1-1").unwrap();
+        let mut file = bootstrapped_file().unassign_witness("w-n1-1").unwrap();
         let mut voters = nodes.clone();
         if count < MIN_NODES_WITHOUT_WITNESS || just_grew {
-            document =
-                document.assign_witness(&format!("n{}", witness_host % count + 1).parse().unwrap()).unwrap();
-            voters.extend(document.record().unwrap().witness.clone().map(|assignment| assignment.name));
+            file = file.assign_witness(&format!("n{}", witness_host % count + 1).parse().unwrap()).unwrap();
+            voters.extend(file.record().unwrap().witness.clone().map(|assignment| assignment.name));
         }
         let leader = voters.first().cloned();
         let leaving_node = format!("n{}", leaving_node % count + 1);
         Self {
-            document,
+            file,
             nodes,
             has_tombstone: false,
             up: voters.clone(),
@@ -186,8 +185,8 @@ impl ForestPropertyTestModel {
         }
     }
 
-    fn update_document(&mut self, next: Option<ClusterRecordDocument>) {
-        self.document = next.unwrap_or(self.document.clone());
+    fn update_file(&mut self, next: Option<ClusterRecordFile>) {
+        self.file = next.unwrap_or(self.file.clone());
     }
 
     /// Peer-removes a voter and asserts that the remaining voters still have a quorum.
@@ -204,7 +203,7 @@ impl ForestPropertyTestModel {
             self.up.remove(local_node);
             return;
         }
-        let record = self.document.record().unwrap().clone();
+        let record = self.file.record().unwrap().clone();
         let stopping = record
             .leaving
             .as_ref()
@@ -268,10 +267,10 @@ impl ForestPropertyTestModel {
             QuorumWitnessPlan::BootstrapWithWitness(_) => {
                 unreachable!("the meta group is already bootstrapped")
             }
-            QuorumWitnessPlan::AssignHere => self.update_document(self.document.assign_witness(&id)),
+            QuorumWitnessPlan::AssignHere => self.update_file(self.file.assign_witness(&id)),
             QuorumWitnessPlan::PeerRemoveOrphan(name) => self.peer_remove(&name),
             QuorumWitnessPlan::MarkRetiring(assignment) => {
-                self.update_document(self.document.retire_witness(&assignment.name));
+                self.update_file(self.file.retire_witness(&assignment.name));
             }
             QuorumWitnessPlan::StepDown(assignment) => {
                 self.leader = self
@@ -284,14 +283,14 @@ impl ForestPropertyTestModel {
             QuorumWitnessPlan::Stop(assignment) => _ = self.up.remove(&assignment.name),
             QuorumWitnessPlan::Unassign(assignment) => {
                 self.stored.remove(&assignment.name);
-                let next = self.document.unassign_witness(&assignment.name);
-                self.update_document(next.or_else(|| self.document.clear_leaving_witness(&assignment.name)));
+                let next = self.file.unassign_witness(&assignment.name);
+                self.update_file(next.or_else(|| self.file.clear_leaving_witness(&assignment.name)));
             }
         }
     }
 
     fn apply_leave_plan(&mut self, local_node: &str) {
-        let record = self.document.record().unwrap().clone();
+        let record = self.file.record().unwrap().clone();
         let group = self.group();
         let is_registered = self.nodes.contains(&self.leaving_node) || !self.has_tombstone;
         let inputs = NodeLeaveInputs {
@@ -309,7 +308,7 @@ impl ForestPropertyTestModel {
         match next_leave_action(&inputs) {
             NodeLeaveAction::Nothing | NodeLeaveAction::Wait(_) | NodeLeaveAction::Refuse(_) => {}
             NodeLeaveAction::Begin => {
-                self.update_document(self.document.begin_leave(&id, Timestamp::UNIX_EPOCH));
+                self.update_file(self.file.begin_leave(&id, Timestamp::UNIX_EPOCH));
             }
             NodeLeaveAction::Evacuate if self.has_sole_replica => {
                 self.has_sole_replica = self.leader.is_none();
@@ -319,10 +318,10 @@ impl ForestPropertyTestModel {
                     self.voters.iter().find(|name| *name != local_node && self.up.contains(*name)).cloned();
             }
             NodeLeaveAction::Evacuate => {
-                self.update_document(self.document.advance_leave(&id, NodeLeaveStage::Stopping));
+                self.update_file(self.file.advance_leave(&id, NodeLeaveStage::Stopping));
             }
             NodeLeaveAction::RecordStopped => {
-                self.update_document(self.document.advance_leave(&id, NodeLeaveStage::Stopped));
+                self.update_file(self.file.advance_leave(&id, NodeLeaveStage::Stopped));
             }
             NodeLeaveAction::PeerRemove(name) => {
                 assert!(
@@ -338,7 +337,7 @@ impl ForestPropertyTestModel {
                 self.has_tombstone = true;
             }
             NodeLeaveAction::ClearLeave(name) => {
-                self.update_document(self.document.finish_leave(&name.parse().unwrap(), &id));
+                self.update_file(self.file.finish_leave(&name.parse().unwrap(), &id));
             }
         }
     }
@@ -373,7 +372,7 @@ proptest! {
             ids.iter().for_each(|id| forest.reconcile(id));
         }
         prop_assert!(!forest.nodes.contains(&forest.leaving_node) && forest.has_tombstone, "{:?}", forest);
-        let record = forest.document.record().unwrap();
+        let record = forest.file.record().unwrap();
         prop_assert_eq!(&record.leaving, &None);
         prop_assert_ne!(&record.founder, &forest.leaving_node);
         let mut expected = forest.nodes.clone();

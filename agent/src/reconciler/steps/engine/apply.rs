@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::cluster_record::ClusterRecordFile;
 use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildProcessControlRequest;
 
@@ -67,7 +67,7 @@ impl EngineReconcileStep {
             }
             DesiredEngine::AcquireJoinSlot(stale_slots, expected_voters) => {
                 let node = self.settings.node.clone();
-                let take_slot = move |secrets: &ClusterRecordDocument| {
+                let take_slot = move |secrets: &ClusterRecordFile| {
                     secrets.acquire_join_slot(&node, expected_voters, &stale_slots)
                 };
                 let holder = if self.update_secrets(&observed.share, take_slot).await? {
@@ -131,7 +131,7 @@ impl EngineReconcileStep {
     pub(super) async fn update_secrets(
         &self,
         share: &ObservedShare,
-        change: impl Fn(&ClusterRecordDocument) -> Option<ClusterRecordDocument> + Send + 'static,
+        change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
     ) -> Result<bool, Fault> {
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));

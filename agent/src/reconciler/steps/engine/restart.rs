@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::cluster_record::ClusterRecordDocument;
+use forest_core::cluster_record::ClusterRecordFile;
 use forest_core::nats::monitor::Jsz;
 use forest_core::streams::DataSafetyPlan;
 use forest_host::engine_dir::EngineOwnedDir;
@@ -190,7 +190,7 @@ impl EngineReconcileStep {
                 restarts.gate.require_intact_peers().await?;
             }
             let take_slot =
-                move |secrets: &ClusterRecordDocument| secrets.acquire_join_slot(&node, None, &stale_slots);
+                move |secrets: &ClusterRecordFile| secrets.acquire_join_slot(&node, None, &stale_slots);
             if !self.update_secrets(&observed.share, take_slot).await? {
                 return Ok("engine restart postponed: another node is joining or restarting".to_owned());
             }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::cluster_record::{ClusterRecordDocument, VerifiedClusterRecord};
+use forest_core::cluster_record::{ClusterRecordFile, VerifiedClusterRecord};
 use forest_core::registry::{NodeRegistration, Registry, VerifiedRegistry};
 use forest_shared_file::{RegistryBackend, SharedFile as _};
 use jiff::Timestamp;
@@ -53,7 +53,7 @@ impl ShareVerifier {
 
     pub(in crate::reconciler::steps) fn verify_record(
         &mut self,
-        file: &ClusterRecordDocument,
+        file: &ClusterRecordFile,
     ) -> VerifiedClusterRecord {
         let mut view = file.verified(self.document.content(), self.record.as_deref());
         if view.problem.is_some() && self.refresh_document() {
@@ -111,7 +111,7 @@ impl ShareVerifier {
         state.registry.insert(view).registry.clone()
     }
 
-    pub(in crate::reconciler::steps) fn known_record(&self) -> Option<&ClusterRecordDocument> {
+    pub(in crate::reconciler::steps) fn known_record(&self) -> Option<&ClusterRecordFile> {
         self.record.as_ref()?.signed()
     }
 

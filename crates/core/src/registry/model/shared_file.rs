@@ -1,4 +1,4 @@
-//! Implements the shared document trait for the registry: parsing, rendering, repair and intents.
+//! Implements the shared file trait for the registry: parsing, rendering, repair and intents.
 
 use forest_shared_file::content::{CorruptFileError, SharedFile, check_size};
 use serde_json::{Value, json};

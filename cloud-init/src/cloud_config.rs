@@ -1,4 +1,4 @@
-//! Renders the cloud-config document: files that contain the values, and the script that installs the agent.
+//! Renders the cloud-config: files that contain the values, and the script that installs the agent.
 
 use forest_basics::secret::Secret;
 use forest_basics::yaml::to_yaml;
@@ -16,7 +16,7 @@ const HEADER: &str =
     "#cloud-config\n# Installs and starts forest-agent, which sets up the rest of the node.\n";
 
 #[derive(Serialize)]
-struct CloudInitConfigDocument<'a> {
+struct CloudConfig<'a> {
     write_files: Vec<CloudInitFileEntry<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ssh_keys: Option<FlowMap<CloudInitSshHostKeys<'a>>>,
@@ -74,7 +74,7 @@ pub(crate) fn render(inputs: &CloudInitInputs) -> Result<Secret, CloudInitRender
         write_files.push(secret(NODE_KEY_PATH, key.expose()));
     }
 
-    let config = CloudInitConfigDocument {
+    let config = CloudConfig {
         write_files,
         ssh_keys: inputs
             .ssh_host_key

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
-use forest_basics::secret::Secret;
 use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordFile, SharedClusterRecord};
 use forest_core::keys::NodeKey;
 use forest_core::nats::account::DEFAULT_ACCOUNT;
 use forest_core::registry::{PeerSet, Registry};
 use forest_core::signed_document::{
-    AcknowledgedLoss, ExternalClientSettings, ForestDocument, SignedDocumentVersion, TrustedDocument,
+    AcknowledgedLoss, EngineVariable, ExternalClientSettings, ForestDocument, SignedDocumentVersion,
+    TrustedDocument,
 };
 use forest_core::spec::engine_files::EngineFiles;
 use forest_core::spec::server_config::{ServerConfig, ServerConfigProgress, ServerConfigState};
@@ -280,7 +280,7 @@ pub struct ObservedSecrets {
     /// The ports of applications. There are none unless a pinned key has signed them.
     pub ports: BTreeMap<String, PortSpec>,
     /// The engine's variables, by name. There are none unless a pinned key has signed them.
-    pub env: BTreeMap<String, Secret>,
+    pub env: BTreeMap<String, EngineVariable>,
     /// NimsForest's files. There are none unless a pinned key has signed them.
     pub engine_files: Arc<EngineFiles>,
     /// The configuration that is assigned to this node. It is empty unless a pinned key has signed it.

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use clap::Args;
 use forest_basics::binary::EngineKind;
 use forest_basics::reason::Reason;
-use forest_basics::secret::Secret;
-use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::{EngineVariable, ForestDocument};
 use forest_core::spec::server_config::ServerConfig;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -64,8 +63,8 @@ impl EngineEnvArgs {
         }
 
         let mut changes: Vec<_> =
-            values.into_iter().map(|(name, value)| (name, VariableChange::from_value(value))).collect();
-        changes.extend(self.unset.iter().map(|name| (name.clone(), VariableChange::Unset)));
+            values.into_iter().map(|(name, value)| (name, EngineVariable::from(value))).collect();
+        changes.extend(self.unset.iter().map(|name| (name.clone(), EngineVariable::Unset)));
 
         let id = &opened.record.id;
         if self.only_lists() {
@@ -82,8 +81,8 @@ impl EngineEnvArgs {
 
         let mut passed = Vec::new();
         let mut advice = BTreeSet::new();
-        for (name, variable_change) in &changes {
-            if matches!(variable_change, VariableChange::Unset) {
+        for (name, variable) in &changes {
+            if matches!(variable, EngineVariable::Unset) {
                 summary.changes.push(PlannedChange::of_variable(
                     ChangeAction::Change,
                     name,
@@ -111,7 +110,7 @@ impl EngineEnvArgs {
             }
         }
 
-        document.env.extend(stored_values(&changes));
+        document.env.extend(changes);
         if !passed.is_empty() {
             tasks.push(Task::PassVariables(passed));
         }
@@ -133,27 +132,6 @@ impl EngineEnvArgs {
     }
 }
 
-/// What the command does to one variable.
-enum VariableChange {
-    Set(Secret),
-    Unset,
-}
-
-impl VariableChange {
-    /// An empty value, such as `NAME=` in an env file, unsets the variable.
-    fn from_value(value: Secret) -> Self {
-        if value.expose().is_empty() { Self::Unset } else { Self::Set(value) }
-    }
-}
-
-/// Returns `changes` in the form of the signed document, which marks an unset variable with an empty value.
-fn stored_values(changes: &[(String, VariableChange)]) -> impl Iterator<Item = (String, Secret)> {
-    changes.iter().map(|(name, change)| match change {
-        VariableChange::Set(value) => (name.clone(), value.clone()),
-        VariableChange::Unset => (name.clone(), Secret::from("")),
-    })
-}
-
 fn list_variables(document: &ForestDocument) -> CliCommandResult {
     let forest_id = document.forest.as_str();
     let variables: Vec<&str> = document.variables().into_keys().collect();
@@ -164,11 +142,11 @@ fn list_variables(document: &ForestDocument) -> CliCommandResult {
 /// Refuses `changes` if they would unset a secret of any node's server options, or of those that a rollback restores.
 fn require_options_keep_secrets(
     document: &ForestDocument,
-    changes: &[(String, VariableChange)],
+    changes: &[(String, EngineVariable)],
 ) -> Result<(), CliError> {
     let used = changes
         .iter()
-        .find(|(name, change)| matches!(change, VariableChange::Unset) && document.server_rollout.uses(name));
+        .find(|(name, change)| matches!(change, EngineVariable::Unset) && document.server_rollout.uses(name));
     let Some((name, _)) = used else { return Ok(()) };
     let message = format!(
         "cannot unset {name}, because the server options of forest {} still use it; nothing was changed",
@@ -195,11 +173,13 @@ fn require_known_names(document: &ForestDocument, names: &[String]) -> Result<()
 /// Refuses `changes` if they would replace the key with which the forest's stores are encrypted.
 fn require_same_store_key(
     document: &ForestDocument,
-    changes: &[(String, VariableChange)],
+    changes: &[(String, EngineVariable)],
 ) -> Result<(), CliError> {
     let keeps_key = |current: ServerConfig| {
         let mut changed = current.clone();
-        changed.secrets.extend(stored_values(changes));
+        for (name, variable) in changes {
+            changed.secrets.insert(name.clone(), variable.expose().into());
+        }
         let [before, after] = [current, changed].map(|config| config.resolve().ok()?.encryption_digest());
         before == after
     };

@@ -9,7 +9,7 @@ use forest_basics::binary::Sha256;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::health::{GateState, NimsforestRole};
-use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::{EngineVariable, ForestDocument};
 use forest_core::spec::engine_files::EngineFiles;
 
 use crate::error::CliError;
@@ -22,7 +22,7 @@ impl Target {
     pub(crate) fn set_engine_files(&mut self, inputs: EngineEnvAndFiles) {
         let mut deployment = last_good(&self.document);
         deployment.added_variables.extend(inputs.values.iter().map(|(name, _)| name.clone()));
-        self.document.env.extend(inputs.values);
+        self.document.env.extend(inputs.values.into_iter().map(|(name, value)| (name, value.into())));
         if !inputs.files.is_empty() {
             self.document.engine_files = inputs.files;
         }
@@ -31,8 +31,9 @@ impl Target {
 
     pub(super) fn undo_engine_files(&mut self, deployment: &FileDeployment) {
         self.document.engine_files.clone_from(&deployment.previous_files);
-        // The signed document marks an unset variable with an empty value.
-        self.document.env.extend(deployment.added_variables.iter().map(|name| (name.clone(), "".into())));
+        for name in &deployment.added_variables {
+            self.document.env.insert(name.clone(), EngineVariable::Unset);
+        }
         self.file_deployment = Some(FileDeployment { added_variables: Vec::new(), ..deployment.clone() });
     }
 }

@@ -17,7 +17,7 @@ impl Planner<'_> {
             return Ok(());
         }
 
-        let nimsforest = NimsforestHttpPorts::from_env(&after.env);
+        let nimsforest = NimsforestHttpPorts::from_env(after.engine_variables());
         for (name, entry) in &after.spec.ports {
             if let Some(conflict) = nimsforest.conflict_with(entry) {
                 let message = format!("ports.{name}: {conflict}; nothing was changed");
@@ -51,7 +51,7 @@ impl Planner<'_> {
     /// Notes why NimsForest's webhooks cannot be reached from outside.
     fn describe_webhook_port(&mut self) {
         let document = &self.target.document;
-        let port = NimsforestHttpPorts::from_env(&document.env).webhooks;
+        let port = NimsforestHttpPorts::from_env(document.engine_variables()).webhooks;
         let Some((name, entry)) = document.spec.ports.iter().find(|(_, entry)| entry.port == port) else {
             self.note(format!("NimsForest accepts webhooks on port {port}, which no entry of `ports` names"));
             return;

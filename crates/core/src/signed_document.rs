@@ -18,6 +18,7 @@ mod acknowledgements;
 mod admission;
 mod backup;
 mod dropped_secrets;
+mod engine_variable;
 mod membership;
 mod operation;
 mod retired_passwords;
@@ -53,6 +54,7 @@ use crate::spec::{ForestSpec, NotifyUrls};
 
 pub use acknowledgements::AcknowledgedLoss;
 pub use admission::{AdmissionError, FormerMember};
+pub use engine_variable::EngineVariable;
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
 pub use retired_passwords::RetiredPassword;
@@ -153,9 +155,8 @@ pub struct ForestDocument {
     pub bucket_credentials: Option<BucketCredentials>,
     /// The values of the variables that the spec's `notify` section names.
     pub notify_variables: BTreeMap<String, Secret>,
-    /// The environment variables of the engines, by name. An empty value marks a variable that the operator has unset,
-    /// so that a node whose agent.yaml still lists it starts its engine without it, instead of waiting for a value.
-    pub env: BTreeMap<String, Secret>,
+    /// The environment variables of the engines, by name.
+    pub env: BTreeMap<String, EngineVariable>,
     /// The files with which NimsForest starts.
     pub engine_files: EngineFiles,
     /// The names of the secrets that the forest no longer has, each with the number of the first node that never had it.
@@ -223,7 +224,7 @@ impl ForestDocument {
 
     /// Returns the variables that the operator has set for the engines, and has not unset.
     pub fn engine_variables(&self) -> impl Iterator<Item = (&String, &Secret)> {
-        self.env.iter().filter(|(_, value)| !value.expose().is_empty())
+        self.env.iter().filter_map(|(name, variable)| Some((name, variable.value()?)))
     }
 
     /// Returns whether `name` is one of the [engines' variables](Self::engine_variables).
@@ -249,7 +250,7 @@ impl ForestDocument {
     /// Returns the values of variables and the lines of private keys, as far as they are unsealed.
     #[must_use]
     pub fn secret_values(&self) -> Vec<Secret> {
-        let variables = self.env.iter().chain(self.server_rollout.secrets()).map(|(_, value)| value);
+        let variables = self.engine_variables().chain(self.server_rollout.secrets()).map(|(_, value)| value);
         let keys = self
             .roots()
             .filter_map(|root| root.key.as_ref())
@@ -284,10 +285,6 @@ impl ForestDocument {
     }
 
     fn to_json(&self) -> Map<String, Value> {
-        let exposed = |variables: &BTreeMap<String, Secret>| -> Value {
-            variables.iter().map(|(name, value)| (name.as_str(), value.expose())).collect()
-        };
-
         let known = [
             ("forest", json!(self.forest)),
             ("instance", json!(self.instance)),
@@ -312,8 +309,11 @@ impl ForestDocument {
             ("retired_passwords", json!(self.retired_passwords)),
             ("supplied_certificate", json!(self.supplied_certificate)),
             ("bucket_credentials", json!(self.bucket_credentials)),
-            ("notify_variables", exposed(&self.notify_variables)),
-            ("env", exposed(&self.env)),
+            (
+                "notify_variables",
+                self.notify_variables.iter().map(|(name, value)| (name.as_str(), value.expose())).collect(),
+            ),
+            ("env", self.env.iter().map(|(name, variable)| (name.as_str(), variable.expose())).collect()),
             ("engine_files", json!(self.engine_files)),
             ("dropped_secrets", json!(self.dropped_secrets)),
         ];
@@ -336,8 +336,6 @@ impl ForestDocument {
         let operators = |keys: Value| {
             keys.as_array()?.iter().map(|key| key.as_str()?.parse().ok()).collect::<Option<_>>()
         };
-        let variable = |(name, value): (&String, &Value)| Some((name.clone(), Secret::from(value.as_str()?)));
-        let variables = |json: Value| json.as_object()?.iter().map(variable).collect::<Option<_>>();
 
         let document = Self {
             forest: take("forest")?.as_str()?.parse().ok()?,
@@ -365,8 +363,8 @@ impl ForestDocument {
             bucket_credentials: serde_json::from_value(take("bucket_credentials").unwrap_or_default())
                 .ok()?,
             server_rollout: serde_json::from_value(take("server_rollout")?).ok()?,
-            notify_variables: variables(take("notify_variables").unwrap_or(json!({})))?,
-            env: variables(take("env")?)?,
+            notify_variables: parse_variables(&take("notify_variables").unwrap_or(json!({})))?,
+            env: parse_variables(&take("env")?)?,
             engine_files: serde_json::from_value(take("engine_files").unwrap_or(json!({}))).ok()?,
             dropped_secrets: serde_json::from_value(take("dropped_secrets").unwrap_or(json!({}))).ok()?,
             unknown_keys: json,
@@ -378,6 +376,15 @@ impl ForestDocument {
         }
         Some(document)
     }
+}
+
+/// Parses a JSON object whose values are secret strings.
+fn parse_variables<T: From<Secret>>(json: &Value) -> Option<BTreeMap<String, T>> {
+    let mut variables = BTreeMap::new();
+    for (name, value) in json.as_object()? {
+        variables.insert(name.clone(), Secret::from(value.as_str()?).into());
+    }
+    Some(variables)
 }
 
 fn signed_bytes(document: &Value) -> Vec<u8> {

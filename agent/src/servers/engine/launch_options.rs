@@ -7,6 +7,7 @@ use forest_basics::env_var;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
+use forest_core::signed_document::EngineVariable;
 use forest_core::spec::engine_files::EngineFiles;
 use forest_host::atomic_file::read_secret_file;
 use forest_host::supervisor::ChildCommand;
@@ -25,7 +26,7 @@ const MAX_ENV_FILE_BYTES: usize = 64 << 10;
 pub fn apply_launch_options(
     mut command: ChildCommand,
     settings: &AgentSettings,
-    secrets: Option<&BTreeMap<String, Secret>>,
+    secrets: Option<&BTreeMap<String, EngineVariable>>,
     signed_files: &EngineFiles,
 ) -> Result<ChildCommand, Fault> {
     command.operator_env = resolve_env(settings, secrets)?.into_boxed_slice();
@@ -43,7 +44,7 @@ pub fn apply_launch_options(
 /// others.
 pub fn resolve_env(
     settings: &AgentSettings,
-    secrets: Option<&BTreeMap<String, Secret>>,
+    secrets: Option<&BTreeMap<String, EngineVariable>>,
 ) -> Result<Vec<(String, Secret)>, Fault> {
     let options = &settings.engine.launch_options;
     let mut env: Vec<(String, Secret)> = Vec::new();
@@ -59,11 +60,10 @@ pub fn resolve_env(
         _ => Vec::new(),
     };
     for name in options.secrets.iter().chain(signed_names) {
-        let value = secrets.and_then(|secrets| secrets.get(name).cloned());
-        let value = value.ok_or_else(|| missing_secret_fault(settings, name))?;
-        // An empty value marks a variable that the operator has unset.
-        if !value.expose().is_empty() {
-            set(name, value);
+        match secrets.and_then(|secrets| secrets.get(name)) {
+            Some(EngineVariable::Set(value)) => set(name, value.clone()),
+            Some(EngineVariable::Unset) => {}
+            None => return Err(missing_secret_fault(settings, name)),
         }
     }
 
@@ -119,7 +119,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("env");
         let shared = [("A", "shared-a"), ("B", "shared-b"), ("C", "shared-c")];
-        let secrets = BTreeMap::from(shared.map(|(name, value)| (name.to_owned(), Secret::from(value))));
+        let secrets =
+            BTreeMap::from(shared.map(|(name, value)| (name.to_owned(), EngineVariable::from(value))));
         let settings = settings(
             dir.path(),
             &format!("secrets: [A, B], env_file: {}, env: {{ A: own-a }}", file.display()),

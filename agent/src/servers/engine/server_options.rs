@@ -12,6 +12,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::nats::jetstream_config::JetStreamSection;
+use forest_core::signed_document::EngineVariable;
 use forest_core::spec::server_config::{
     ConfiguredServer, InvalidServerOptions, ResolvedServerOptions, ServerConfig, StartOnlyOptions,
     mask_secrets,
@@ -50,7 +51,7 @@ impl NodeServerOptions {
     pub fn resolve(
         settings: &AgentSettings,
         signed: &ServerConfig,
-        variables: &BTreeMap<String, Secret>,
+        variables: &BTreeMap<String, EngineVariable>,
     ) -> Result<Self, Fault> {
         let engine = &settings.engine;
         let jetstream = signed.jetstream;
@@ -64,9 +65,12 @@ impl NodeServerOptions {
         let local_names = engine.options.secret_names();
         let mut local_secrets = BTreeMap::new();
         if !local_names.is_empty() {
-            local_secrets.clone_from(variables);
             // A variable that the operator has unset is missing, and must not become an empty key or password.
-            local_secrets.retain(|_, value| !value.expose().is_empty());
+            for (name, variable) in variables {
+                if let EngineVariable::Set(value) = variable {
+                    local_secrets.insert(name.clone(), value.clone());
+                }
+            }
             local_secrets.extend(launch_options::resolve_env(settings, Some(variables))?);
             local_secrets.retain(|name, _| local_names.contains(name.as_str()));
         }

@@ -361,7 +361,7 @@ impl<'a> Change<'a> {
         if !launch.values.is_empty() {
             let secrets = launch.values.iter().map(|(name, _)| name.clone()).collect();
             deployment::set(document, &StoredEngineLaunchOptions { secrets });
-            document.env.extend(launch.values);
+            document.env.extend(launch.values.into_iter().map(|(name, value)| (name, value.into())));
         }
         if !launch.files.is_empty() {
             document.engine_files = launch.files;

@@ -72,7 +72,7 @@ fn plan_refuses_a_tls_port_that_exposes_the_management_api_or_takes_a_port_of_ni
     assert!(plan(&forest, &keys(8080, 443)).is_ok(), "nats-server has no such API");
 
     forest.document.spec.engine.kind = Some(EngineKind::Nimsforest);
-    forest.document.env.insert("NIMSFOREST_API".to_owned(), "[::1]:9090".to_owned().into());
+    forest.document.env.insert("NIMSFOREST_API".to_owned(), "[::1]:9090".into());
 
     assert!(plan(&forest, &keys(8081, 443)).is_ok());
     for (port, tls_port) in [(8080, 443), (9090, 443), (9000, 9090), (9000, 8081)] {

@@ -70,7 +70,9 @@ impl NimsforestHttpPorts {
     /// Returns the ports of a NimsForest that has the variables `env`. The API's default port always counts, because
     /// a changed variable takes effect only at the next start, and can be rolled back.
     #[must_use]
-    pub fn from_env(env: &BTreeMap<String, Secret>) -> Self {
+    pub fn from_env<'a>(env: impl IntoIterator<Item = (&'a String, &'a Secret)>) -> Self {
+        let env: BTreeMap<&str, &Secret> =
+            env.into_iter().map(|(name, value)| (name.as_str(), value)).collect();
         let port_in = |variable: &str| -> Option<u16> {
             let (_, port) = env.get(variable)?.expose().rsplit_once(':')?;
             port.parse().ok()

@@ -50,6 +50,7 @@ fn listener_from_stdin() -> io::Result<UnixListener> {
     Ok(listener)
 }
 
+/// Returns whether a request has arrived within [`IDLE_TIMEOUT`].
 fn wait_for_request(listener: &UnixListener) -> Result<bool, AgentCliCommandError> {
     let timeout = Timespec::try_from(IDLE_TIMEOUT).ok();
     let ready = poll(&mut [PollFd::new(listener, PollFlags::IN)], timeout.as_ref());

@@ -51,7 +51,10 @@ pub async fn send_request<T: DeserializeOwned>(
     for _ in 0..MAX_CONNECTIONS {
         let connection = connect(settings, startup_timeout).await?;
         match follow_operation(connection, &mut request, &on_note).await {
-            Ok(result) => return T::deserialize(&result?).map_err(incompatible_daemon_fault),
+            Ok(OperationEnd::Succeeded(reply)) => {
+                return T::deserialize(&reply).map_err(incompatible_daemon_fault);
+            }
+            Ok(OperationEnd::Failed(fault)) => return Err(fault),
             Err(err) if err.kind() == io::ErrorKind::InvalidData => {
                 return Err(incompatible_daemon_fault(err));
             }
@@ -61,21 +64,27 @@ pub async fn send_request<T: DeserializeOwned>(
     Err(no_agent_fault(settings, &io::Error::other(format!("lost the connection {MAX_CONNECTIONS} times"))))
 }
 
+/// The daemon's last message about an operation.
+enum OperationEnd {
+    Succeeded(Value),
+    Failed(Fault),
+}
+
 /// Sends `request` and waits for its result. Once the daemon has accepted it, `request` is replaced with the request
 /// that resumes the operation.
 async fn follow_operation(
     mut connection: ControlConnection,
     request: &mut ControlRequest,
     on_note: impl Fn(&str),
-) -> io::Result<Result<Value, Fault>> {
+) -> io::Result<OperationEnd> {
     connection.send(request).await?;
     loop {
         match connection.receive(RESPONSE_TIMEOUT).await? {
             DaemonMessage::Progress(ControlProgress::Accepted { resume }) => *request = resume,
             DaemonMessage::Progress(ControlProgress::Note(note)) => on_note(&note),
             DaemonMessage::Progress(ControlProgress::Heartbeat) | DaemonMessage::Hello(_) => {}
-            DaemonMessage::Reply(reply) => return Ok(Ok(reply)),
-            DaemonMessage::Failed(failure) => return Ok(Err(failure.into())),
+            DaemonMessage::Reply(reply) => return Ok(OperationEnd::Succeeded(reply)),
+            DaemonMessage::Failed(failure) => return Ok(OperationEnd::Failed(failure.into())),
         }
     }
 }

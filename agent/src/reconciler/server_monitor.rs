@@ -141,9 +141,8 @@ impl RunningServerMonitor {
         true
     }
 
-    /// Waits for the disk check and records its result. Returns whether the store directory has disappeared or been
-    /// replaced, or `None` if no check is running. Cancel safe.
-    pub(super) async fn finish_disk_check(&mut self) -> Option<bool> {
+    /// Waits for the disk check and records its result. Returns `None` if no check is running. Cancel safe.
+    pub(super) async fn finish_disk_check(&mut self) -> Option<StoreDirectory> {
         let store_inode = self.last_disk_check.store_inode;
         let fallback = (self.last_disk_check, ConfirmedStoreErrors::default());
         let (result, confirmed) = self.disk_check.as_mut()?.await.unwrap_or(fallback);
@@ -167,7 +166,11 @@ impl RunningServerMonitor {
 
         self.engine.record_disk_space(result.engine, now);
         self.witness.record_disk_space(result.witness, now);
-        Some(result.store_inode != store_inode)
+        if result.store_inode == store_inode {
+            Some(StoreDirectory::Unchanged)
+        } else {
+            Some(StoreDirectory::Changed)
+        }
     }
 
     /// Records the current pids and log tails of the engine, which runs `program`, and of the witness.
@@ -279,4 +282,12 @@ fn disk_space(free_bytes: Option<u64>) -> FreeDiskSpaceLevel {
 /// for every count and is not considered full.
 fn has_no_free_blocks(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|stat| stat.f_blocks > 0 && stat.f_bavail == 0)
+}
+
+/// How the store's directory compares with the one that the previous disk check found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoreDirectory {
+    Unchanged,
+    /// It has appeared, disappeared or been replaced.
+    Changed,
 }

@@ -27,7 +27,7 @@ use crate::reconciler::peer_changes::PendingPeerChanges;
 use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs};
 use crate::reconciler::registry_watcher::RegistryChangeReceiver;
 use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork};
-use crate::reconciler::server_monitor::RunningServerMonitor;
+use crate::reconciler::server_monitor::{RunningServerMonitor, StoreDirectory};
 use crate::reconciler::shutdown::ShutdownRequests;
 use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
 use crate::reconciler::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
@@ -134,10 +134,10 @@ impl Reconciler {
                     // The state is published when the disk check finishes.
                     skip_publish = self.monitor.start_disk_check();
                 }
-                Some(has_store_changed) = self.monitor.finish_disk_check() => {
+                Some(store) = self.monitor.finish_disk_check() => {
                     self.update_disk_guard();
                     self.update_hangs();
-                    if has_store_changed {
+                    if store == StoreDirectory::Changed {
                         self.reconcile_now();
                     }
                     // On an idle node, the probe that started at the same tick is about to publish.

@@ -2,6 +2,7 @@
 //! support bundle with the state and logs of all nodes.
 
 use std::io::Write as _;
+use std::ops::ControlFlow;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -189,7 +190,7 @@ async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) ->
     let mut lines = Vec::new();
     let mut on_line = |line: LogLine| {
         lines.push(json!(line));
-        Ok(true)
+        Ok(ControlFlow::Continue(()))
     };
     let query = LogQuery { from, follow: false, tail: None };
     let on_warning = |warning: &str| print_stderr(warning, "\n");

@@ -1,5 +1,7 @@
 //! `morpheus logs`: prints the logs of a forest's agents and engines.
 
+use std::ops::ControlFlow;
+
 use clap::Args;
 use jiff::Timestamp;
 
@@ -45,11 +47,14 @@ impl LogsArgs {
                 forest.nodes.targets.iter().map(|target| target.node.clone()).collect()
             }
         };
-        let mut on_line = |line: LogLine| -> Result<bool, CliError> {
+        let mut on_line = |line: LogLine| -> Result<ControlFlow<()>, CliError> {
             let LogLine { node, source, text, .. } = &line;
             let stdout =
                 cx.ui.print_stream_item(&line, &format!("{node} {source} | {}", sanitize::line(text)))?;
-            Ok(stdout == StdoutState::Open)
+            match stdout {
+                StdoutState::Open => Ok(ControlFlow::Continue(())),
+                StdoutState::Closed => Ok(ControlFlow::Break(())),
+            }
         };
         let query = LogQuery { from, follow: self.follow, tail: self.tail };
         stream_redacted_logs(&forest, nodes, query, &mut on_line, &|warning| print_stderr(warning, "\n"))

@@ -93,7 +93,7 @@ impl RepairForestArgs {
         let record = change.executor.forest.record.clone();
         let options = change.executor.options.clone();
 
-        let is_complete = change.repair().await?;
+        let is_complete = change.repair().await? == ResumedWork::Complete;
         // A second plan may still need the binaries. The inspection has already assigned each machine to a member.
         if is_complete {
             change.named = NodeBinaryAndMachineArgs { machines: Vec::new(), ..options.binaries.clone() };
@@ -297,22 +297,22 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Makes this change a repair. Returns `false` if it needs a second plan, after the nodes have been started.
-    pub(super) async fn repair(&mut self) -> Result<bool, CliError> {
+    /// Makes this change a repair. Returns how much of the unfinished work it has taken on.
+    pub(super) async fn repair(&mut self) -> Result<ResumedWork, CliError> {
         // A repair that cannot see an unfinished rescue would start the nodes that it has given up.
         self.executor.forest.provider.registry_client().require_unsealed(&self.observed.document)?;
         self.target.resolves_fork = true;
         self.inspect_machines().await?;
         self.read_named_binaries().await?;
-        let is_complete = self.target.resume_all(&self.observed)? == ResumedWork::Complete;
+        let resumed = self.target.resume_all(&self.observed)?;
         self.target.summary.notes.extend(describe_pending_removals(&self.observed));
-        if !is_complete {
+        if resumed == ResumedWork::Partial {
             self.target
                 .summary
                 .notes
                 .push("the unfinished operations need a second plan, once the nodes run".to_owned());
         }
-        Ok(is_complete)
+        Ok(resumed)
     }
 }
 

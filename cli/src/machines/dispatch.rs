@@ -33,7 +33,7 @@ use crate::machines::ssh::share::DiscoveredForest;
 use crate::record::artifacts::is_safe_file_name;
 use crate::record::deployment::{self, RECREATED_ADVICE};
 use crate::record::{ForestLifecycleStatus, ForestRecord};
-use crate::share::registry_client::RegistryClient;
+use crate::share::registry_client::{DocumentImport, RegistryClient};
 use crate::ui::CliCommandResult;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
@@ -654,7 +654,7 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
             };
         }
         Some(_) => {
-            if share.import_signed(id, document.file())?.is_err() {
+            if share.import_signed(id, document.file())? != DocumentImport::Accepted {
                 share.accept_signers(id, document.file(), &spec.operator_keys())?;
             }
         }

@@ -1,5 +1,6 @@
 //! Reads the logs of nodes. Commands get log lines only from [`stream_redacted_logs`], so that none shows a secret.
 
+use std::ops::ControlFlow;
 use std::time::Instant;
 
 use forest_basics::id::NodeId;
@@ -12,7 +13,7 @@ use crate::transport::log_source::LogSource;
 use crate::transport::logs::{LogLine, LogQuery, MAX_SECRETS_AGE};
 use crate::transport::{journal, log_files};
 
-/// Passes the redacted log lines of `nodes` to `on_line`, until it returns `false`. If the forest's secrets cannot
+/// Passes the redacted log lines of `nodes` to `on_line`, until it returns `Break`. If the forest's secrets cannot
 /// be read, it calls `on_warning` once and continues, because the logs are needed to repair that.
 ///
 /// # Errors
@@ -21,7 +22,7 @@ pub(crate) async fn stream_redacted_logs(
     forest: &LocatedForest<'_>,
     nodes: Vec<NodeId>,
     query: LogQuery,
-    on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    on_line: &mut dyn FnMut(LogLine) -> Result<ControlFlow<()>, CliError>,
     on_warning: &dyn Fn(&str),
 ) -> Result<(), CliError> {
     let redactor = Redactor::default();

@@ -39,7 +39,7 @@ use crate::ui::interrupt;
 
 pub(crate) use self::cache::{UnavailableShare, is_built_in_outage};
 pub(crate) use self::signed::takeover;
-pub(crate) use self::signed::{BINARIES_SECTION, admit_machine, first_document, is_retired};
+pub(crate) use self::signed::{BINARIES_SECTION, DocumentImport, admit_machine, first_document, is_retired};
 
 /// Maximum wait for the registry's write lease during a trial update, which tests access to the registry.
 const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,6 +1,7 @@
 //! Reads the systemd journals of a forest's nodes concurrently over SSH.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::process::Stdio;
 
 use forest_basics::id::NodeId;
@@ -21,11 +22,11 @@ const DEFAULT_TAIL_LINES: &str = "1000";
 /// Maximum number of bytes of ssh's stderr to report.
 const MAX_STDERR_BYTES: u64 = 2000;
 
-/// Passes the nodes' journal lines to the callback until it returns `false`. Each node comes with its SSH destination and
+/// Passes the nodes' journal lines to the callback until it returns `Break`. Each node comes with its SSH destination and
 /// the command that prints its journal. A failed login is reported after the journals of the other nodes.
 pub(crate) async fn stream_journals(
     commands: impl Iterator<Item = (NodeId, Result<(String, Command), CliError>)>,
-    on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    on_line: &mut dyn FnMut(LogLine) -> Result<ControlFlow<()>, CliError>,
 ) -> Result<(), CliError> {
     let (sender, mut lines) = mpsc::channel(256);
     let mut failures = Vec::new();
@@ -47,7 +48,7 @@ pub(crate) async fn stream_journals(
     // The channel closes only when every sender is gone, including this one.
     drop(sender);
     while let Some(line) = lines.recv().await {
-        if !on_line(line)? {
+        if on_line(line)?.is_break() {
             return Ok(());
         }
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -48,12 +49,12 @@ struct LogFileCursor {
     last_timestamp: Option<Timestamp>,
 }
 
-/// Passes the nodes' log lines to `on_line`, until it returns `false`.
+/// Passes the nodes' log lines to `on_line`, until it returns `Break`.
 #[expect(clippy::disallowed_methods, reason = "following logs is a periodic task")]
 pub(crate) async fn stream_files(
     nodes: Vec<(NodeId, NodeLogFiles)>,
     query: LogQuery,
-    on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    on_line: &mut dyn FnMut(LogLine) -> Result<ControlFlow<()>, CliError>,
 ) -> Result<(), CliError> {
     let mut logs = LocalLogReader { nodes, sources: BTreeMap::new() };
     let mut is_first = true;
@@ -71,7 +72,7 @@ pub(crate) async fn stream_files(
         }
 
         for line in lines {
-            if !on_line(line)? {
+            if on_line(line)?.is_break() {
                 return Ok(());
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use forest_core::rpc::{self, AnyAgentRequest, OpenShare, RpcMessage, ShareRequest};
 use forest_shared_file::RegistryBackendErrorKind;
-use forest_shared_file::remote::ShareFailure;
+use forest_shared_file::remote::{ShareFailure, ShareResponse};
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -57,10 +57,11 @@ impl ShareSession {
         Err(ShareFailure::new(RegistryBackendErrorKind::Ambiguous, cause))
     }
 
+    /// Sends `request` and reads the response. It fails if none arrives, in which case the effect is unknown.
     async fn exchange<T: DeserializeOwned>(
         &mut self,
         request: &ShareRequest,
-    ) -> io::Result<Result<T, ShareFailure>> {
+    ) -> io::Result<ShareResponse<T>> {
         let mut lines = Vec::new();
         if !self.is_open {
             skip_to_greeting(&mut self.output).await?;

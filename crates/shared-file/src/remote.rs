@@ -66,6 +66,9 @@ pub enum FileReply {
     Modified(Timestamp),
 }
 
+/// The answer of the host to one request, in the form in which it is sent.
+pub type ShareResponse<T> = Result<T, ShareFailure>;
+
 /// The reason why a request to the share's host has failed.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
 #[error("{:.1000}", sanitize::line(message))]

@@ -258,6 +258,7 @@ impl SignedDocumentStore {
     }
 
     /// Writes the node's closed document to the share, if that still has none or an earlier one.
+    /// Returns whether anything was written.
     async fn restore(&self, dir: &OpenedShare, accepted: AcceptedDocument) -> Result<bool, Fault> {
         let settings = Arc::clone(&self.registrar.settings);
         let files = signed_document::document_paths(&settings.forest);

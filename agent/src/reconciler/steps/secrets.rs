@@ -114,6 +114,7 @@ impl SecretsStore {
         self.registrar.run_read(&path, read).await
     }
 
+    /// Like [`Self::update`], for a `change` that needs the verifier or can fail.
     async fn write(
         &self,
         dir: &OpenedShare,

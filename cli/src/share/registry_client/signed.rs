@@ -73,6 +73,16 @@ type OfferedFile = Result<SignedForestDocument, DocumentRejection>;
 /// The newest verified document, or the reason why there is none.
 type VerifiedOrRejected = Result<TrustedDocument, DocumentRejection>;
 
+/// What this machine has done with a signed document from a node.
+#[derive(Debug, PartialEq, Eq)]
+#[must_use]
+pub enum DocumentImport {
+    /// The document is now this machine's copy.
+    Accepted,
+    /// The document was ignored for this reason.
+    Rejected(DocumentRejection),
+}
+
 impl RegistryClient {
     /// Lets the client verify and sign documents with the operator key of this configuration.
     #[must_use]
@@ -321,16 +331,18 @@ impl RegistryClient {
     /// Makes `file`, which came from a node, this machine's copy if it is verified and not older.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if the configuration is invalid or the copy cannot be written. The inner error is the
-    /// reason why the file was ignored.
+    /// Returns a [`CliError`] if the configuration is invalid or the copy cannot be written.
     pub fn import_signed(
         &self,
         forest: &ForestId,
         file: &SignedForestDocument,
-    ) -> Result<Result<(), DocumentRejection>, CliError> {
+    ) -> Result<DocumentImport, CliError> {
         match self.verify(forest, Ok(file.clone()), self.read_sealed_copy(forest).as_ref(), None)? {
-            Ok(verified) => self.save_own_copy(&verified).map(Ok),
-            Err(rejection) => Ok(Err(rejection)),
+            Ok(verified) => {
+                self.save_own_copy(&verified)?;
+                Ok(DocumentImport::Accepted)
+            }
+            Err(rejection) => Ok(DocumentImport::Rejected(rejection)),
         }
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use forest_core::keys::NodePublicKey;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, ShareRequest};
 use forest_shared_file::RegistryBackendErrorKind;
-use forest_shared_file::remote::ShareFailure;
+use forest_shared_file::remote::{ShareFailure, ShareResponse};
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use rustls::{ClientConnection, StreamOwned};
@@ -140,10 +140,11 @@ pub(super) fn connect(
     Ok(StreamOwned::new(tls, stream))
 }
 
+/// Sends `request` and reads the response. It fails if none arrives, in which case the effect is unknown.
 pub(super) fn exchange<T: DeserializeOwned>(
     connection: &mut MemberConnection,
     request: &ShareRequest,
-) -> io::Result<Result<T, ShareFailure>> {
+) -> io::Result<ShareResponse<T>> {
     connection.sock.deadline = Instant::now() + REQUEST_TIMEOUT;
     rpc::write_line(&mut *connection, request)?;
     let mut line = Vec::new();

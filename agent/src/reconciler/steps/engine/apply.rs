@@ -128,6 +128,7 @@ impl EngineReconcileStep {
         self.request_run(ChildProcessControlRequest::Stop { reason: cause.to_owned() });
     }
 
+    /// Applies `change` to the cluster record. Returns whether anything was written.
     pub(super) async fn update_secrets(
         &self,
         share: &ObservedShare,

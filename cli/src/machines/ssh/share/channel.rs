@@ -23,7 +23,7 @@ use crate::host::atomic_file;
 use crate::machines::ssh::client::SshClient;
 use crate::machines::ssh::inventory::{SshMachine, SshMachineInventory};
 use crate::record::deployment;
-use crate::share::registry_client::RegistryClient;
+use crate::share::registry_client::{DocumentImport, RegistryClient};
 use crate::transport::probe::NodeProbeAddress;
 use crate::transport::share_session::ShareSession;
 use crate::transport::ssh::RPC_COMMAND_LINE;
@@ -221,7 +221,7 @@ impl SshShareChannel {
                 Ok((_, ShareOverview::Cached { cause: refusal, document: file, copies })) => {
                     // A document that this machine does not accept changes nothing.
                     let imported = self.copies.import_signed(&self.forest, &file);
-                    if let Ok(Err(DocumentRejection::UnknownSigner(_))) = imported {
+                    if let Ok(DocumentImport::Rejected(DocumentRejection::UnknownSigner(_))) = imported {
                         self.found_unknown_signer.store(true, Ordering::Relaxed);
                     }
                     if self.hosted_document().is_none_or(|newest| newest.share != document.share) {

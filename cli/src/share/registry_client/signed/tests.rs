@@ -177,7 +177,7 @@ fn copy_from_a_node_corrects_a_replay_to_a_machine_that_had_no_copy() {
     fs::write(share.file(), replayed).unwrap();
     let phone = share.machine("phone");
     assert_eq!(phone.read_signed(&grove()).unwrap(), share.first);
-    assert_eq!(phone.import_signed(&grove(), &on_node).unwrap(), Ok(()));
+    assert_eq!(phone.import_signed(&grove(), &on_node).unwrap(), DocumentImport::Accepted);
     assert_eq!(phone.read_signed(&grove()).unwrap(), newest);
 }
 

@@ -16,7 +16,8 @@ use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::reconciler::steps::{
-    self, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore, SignedDocumentStore,
+    self, AddressChoice, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore,
+    SignedDocumentStore,
 };
 
 pub(super) fn run(
@@ -80,7 +81,7 @@ async fn register(
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
     let registry = registrar.read_verified(&dir).await.ok();
-    let (addresses, address_explanation) =
+    let AddressChoice { addresses, explanation: address_explanation } =
         NodeAddressSelectionStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
     create_trusted_dir(&settings.state_dir)?;
     registrar.follow(
@@ -124,7 +125,7 @@ async fn preview(
         .map_err(to_command_error)?;
     let view = file.verified(accepted.content(), None);
     let before = &view.registry;
-    let (addresses, address_explanation) =
+    let AddressChoice { addresses, explanation: address_explanation } =
         NodeAddressSelectionStep::one_shot(settings, Some(before)).resolve(Some(before))?;
     let mut change = registrar.plan(before, &addresses).await?;
 

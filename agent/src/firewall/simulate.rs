@@ -80,6 +80,7 @@ pub struct NftBaseChain<'a> {
     policy: &'a str,
 }
 
+/// The family, the table and the name of an nftables object.
 type ObjectKey<'a> = (&'a str, &'a str, &'a str);
 
 /// The output of `nft -j list ruleset`, indexed for lookups.

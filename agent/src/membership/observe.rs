@@ -146,6 +146,7 @@ async fn fetch_group_from_leader(
     MetaGroup::from_jsz(&jsz).filter(|group| group.leader == leader)
 }
 
+/// Returns the meta group, and the replicas that the witness holds. Each is empty if its request fails.
 async fn query_system_account(
     cached_client: &mut CachedNatsClient,
     endpoint: SystemAccountEndpoint,

@@ -25,7 +25,7 @@ use super::down_nodes::DownNodeDetector;
 use super::fence::{self, KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest};
 use super::leader_announcement::run_leader_announcement;
 use super::lease::keeper::LeaderLeaseKeeper;
-use super::lease::stream::LeaderLeaseStreamClient;
+use super::lease::stream::{LeaderLeaseStreamClient, StoredPromoteRequest};
 use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
@@ -417,7 +417,8 @@ impl NimsforestFailoverController {
         lease_stream: &LeaderLeaseStreamClient,
         holds_lease: bool,
     ) -> Option<String> {
-        let (node, sequence) = lease_stream.read_promote_request().await.ok().flatten()?;
+        let StoredPromoteRequest { node, sequence } =
+            lease_stream.read_promote_request().await.ok().flatten()?;
         let now = SystemClock.boottime();
         self.last_promote_request.take_if(|(known_sequence, _)| *known_sequence != sequence);
         let (_, since) = *self.last_promote_request.get_or_insert((sequence, now));

@@ -107,7 +107,7 @@ pub async fn run(
         let servers = server_prober.run(&settings, &state, pid, &targets, baseline.take());
         let nimsforest_probe = probe_application(&state.nimsforest.runs, pid, started_at, REQUEST_TIMEOUT);
         let probes = Box::pin(async { tokio::join!(servers, nimsforest_probe) });
-        let ((engine, view, clients), nimsforest_health) = tokio::select! {
+        let (ProbedServers { engine, view, clients }, nimsforest_health) = tokio::select! {
             outputs = peer_tracker.dial_during(&settings, &state.share, started_at, probes) => outputs,
             // The engine process changed. The old one will not respond, so start again with the new one.
             Ok(()) = engine_pid.changed() => continue,
@@ -186,6 +186,14 @@ pub async fn run(
             () = wait_for_log_line(&status, finished_at + LOG_TRIGGER_DELAY), if is_healthy => {}
         }
     }
+}
+
+/// What one probe of this node's servers has found.
+struct ProbedServers {
+    /// The engine's responses, or `None` if it is not running.
+    engine: Option<EngineProbeResult>,
+    view: ProbedClusterState,
+    clients: ClientCounts,
 }
 
 /// Probes the servers on this node, and keeps its connections between probes.
@@ -278,7 +286,7 @@ impl NodeServerProber {
         pid: Option<u32>,
         peers: &[RegisteredNode],
         baseline: Option<EngineProbeResult>,
-    ) -> (Option<EngineProbeResult>, ProbedClusterState, ClientCounts) {
+    ) -> ProbedServers {
         let started_at = Instant::now();
         let engine = self.probe_engine(&engine_target(settings), pid, baseline).await;
 
@@ -310,7 +318,8 @@ impl NodeServerProber {
             .and(servers.external_messages)
             .map(|external| external.saturating_add(self.client_counter.messages));
         let messages_per_second = messages.and_then(|total| self.message_rate.record(total));
-        (engine, view, ClientCounts { local, external: servers.external_clients, messages_per_second })
+        let clients = ClientCounts { local, external: servers.external_clients, messages_per_second };
+        ProbedServers { engine, view, clients }
     }
 }
 
@@ -336,6 +345,7 @@ async fn wait_for_log_line(status: &watch::Receiver<ChildProcessStatus>, earlies
 }
 
 /// Probes the local witness. Its port is probed only if the meta group does not list it as current.
+/// Returns the result with the pid that it describes.
 async fn probe_witness(
     settings: &AgentSettings,
     share: &ObservedShare,

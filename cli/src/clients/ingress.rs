@@ -23,6 +23,14 @@ use crate::ui::Ui;
 /// late.
 const INGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The `nats` contexts that were written for a forest's users.
+#[derive(Default)]
+pub(crate) struct WrittenContexts {
+    /// The servers to which they connect.
+    pub(crate) endpoints: ClientEndpoints,
+    pub(crate) names: Vec<String>,
+}
+
 impl LocatedForest<'_> {
     /// Returns the health report of each node, in the order of the targets.
     pub(crate) async fn health_reports(&self) -> Vec<Result<HealthReport, NodeProbeError>> {
@@ -33,7 +41,7 @@ impl LocatedForest<'_> {
     /// Writes the CA certificate, and for each user whose seed is on this machine a `nats` context and the files for
     /// the other protocols, with the current server addresses.
     ///
-    /// Returns the endpoints and the context names. Both are empty if the forest has no user.
+    /// The result is empty if the forest has no user.
     ///
     /// # Errors
     /// Returns a [`CliError`] if no node accepts external clients, the signed document cannot be read, or a file cannot
@@ -41,14 +49,14 @@ impl LocatedForest<'_> {
     pub(crate) async fn write_client_contexts(
         &self,
         keyring: &ClientCredentialStore,
-    ) -> Result<(ClientEndpoints, Vec<String>), CliError> {
+    ) -> Result<WrittenContexts, CliError> {
         let document = self.provider.registry_client().read_signed(&self.record.id)?;
         let clients = document.clients();
         let local_users = keyring.users();
         let users: Vec<&ExternalNatsUser> =
             clients.users.iter().filter(|user| local_users.contains(&user.name)).collect();
         if clients.users.is_empty() {
-            return Ok(Default::default());
+            return Ok(WrittenContexts::default());
         }
 
         // Update the CA even if no node responds, because the old certificate may no longer be valid.
@@ -73,7 +81,7 @@ impl LocatedForest<'_> {
                 ca_file.as_deref(),
             )?);
         }
-        Ok((endpoints, contexts))
+        Ok(WrittenContexts { endpoints, names: contexts })
     }
 
     async fn wait_for_endpoints(&self, hostnames: &[String]) -> Result<ClientEndpoints, CliError> {

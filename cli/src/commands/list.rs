@@ -24,7 +24,7 @@ pub(super) struct ListOutput {
 }
 
 pub(super) fn run(cx: &CliCommandContext<'_>) -> CommandResult {
-    let (forests, problem) = dispatch::list_forests(cx)?;
+    let dispatch::FoundForests { forests, registry_error: problem } = dispatch::list_forests(cx)?;
     let rows = forests.iter().map(|forest| {
         let status_text = status_column(forest);
         let ForestListing { forest_id, provider, location, size, created_at, nodes, .. } = forest.clone();

@@ -22,6 +22,7 @@ use forest_core::spec::{ANY_NETWORK, ForestSpec, SubjectPermissions, UserProtoco
 use forest_core::streams::format_name_list;
 use ipnet::IpNet;
 
+use crate::clients::ingress::WrittenContexts;
 use crate::clients::keyring::ClientCredentialStore;
 use crate::clients::passwords;
 use crate::clients::supplied_certificate::{client_ca, client_tls_config};
@@ -322,7 +323,8 @@ impl UserAddArgs {
         let Executor { forest, document, .. } = &change.executor;
         let clients = document.clients();
         let user = require_user(&clients, name)?;
-        let (endpoints, contexts) = match forest.write_client_contexts(keyring).await {
+        let WrittenContexts { endpoints, names: contexts } = match forest.write_client_contexts(keyring).await
+        {
             Err(_) if is_lagging => return Ok(report.into_result()),
             result => result?,
         };
@@ -517,7 +519,7 @@ async fn show_user(
     let keyring = &ClientCredentialStore::for_forest(id, cx.env)?;
     let written = forest.write_client_contexts(keyring).await;
     let connection = written
-        .and_then(|(endpoints, _)| ConnectionDetails::new(&forest, &clients, &user, &endpoints, keyring));
+        .and_then(|written| ConnectionDetails::new(&forest, &clients, &user, &written.endpoints, keyring));
     let mut details = UserDetails::new(id.as_str(), &user, connection.as_ref().ok());
     if let Err(error) = &connection {
         details.warnings.push(format!("the URLs are not known: {error}"));

@@ -39,12 +39,12 @@ const DEFAULT_NIMSFOREST_URL: &str =
 /// # Errors
 /// Returns a [`ConfigProblem`] in the same cases as [`raw::parse`].
 pub fn parse_config(text: &str) -> Result<YamlNode, ConfigProblem> {
-    raw::parse(text).map(|node| migrate(node).0)
+    raw::parse(text).map(|node| migrate(node).root)
 }
 
 /// Returns the legacy sections and dotted keys that contain only ignored values, and can therefore be deleted.
 pub fn ignored_sections(text: &str) -> Vec<String> {
-    raw::parse(text).map(|node| migrate(node).1).unwrap_or_default()
+    raw::parse(text).map(|node| migrate(node).ignored).unwrap_or_default()
 }
 
 /// Returns the dotted key for a `name` that the legacy tool's `config get` and `config set` take. Any other name is
@@ -65,9 +65,16 @@ pub(crate) fn current_key(name: &str) -> &str {
     }
 }
 
-fn migrate(mut root: YamlNode) -> (YamlNode, Vec<String>) {
+/// A configuration whose legacy keys have been translated.
+struct MigratedConfig {
+    root: YamlNode,
+    /// The legacy sections and dotted keys that have no effect.
+    ignored: Vec<String>,
+}
+
+fn migrate(mut root: YamlNode) -> MigratedConfig {
     remove_placeholders(&mut root);
-    let YamlValue::Map(entries) = &mut root.kind else { return (root, Vec::new()) };
+    let YamlValue::Map(entries) = &mut root.kind else { return MigratedConfig { root, ignored: Vec::new() } };
     let (legacy, current): (Vec<_>, Vec<_>) = std::mem::take(entries)
         .into_iter()
         .partition(|(key, _)| LEGACY_SECTIONS.contains(&key.name.as_str()));
@@ -87,7 +94,7 @@ fn migrate(mut root: YamlNode) -> (YamlNode, Vec<String>) {
     if remove_path(&mut root, AZURE_SECTION).is_some_and(|section| has_value(&section)) {
         ignored.push(AZURE_SECTION.to_owned());
     }
-    (root, ignored)
+    MigratedConfig { root, ignored }
 }
 
 /// Makes NimsForest the engine if the `legacy` sections ask for it. Keys that have no effect stay in `legacy`.

@@ -129,7 +129,7 @@ impl Executor<'_> {
                 // An unreachable node must not block the others.
                 for NodeProbeAddress { node, ip, .. } in &forest.nodes.targets {
                     let result = machines.rotate_share_account(forest, node, progress).await;
-                    outcomes.push((node.clone(), ip.to_string(), result));
+                    outcomes.push(NodeOutcome { node: node.clone(), address: Some(ip.to_string()), result });
                 }
                 self.results.add_outcomes(outcomes, NodeResultStatus::Pass)?;
             }
@@ -265,9 +265,9 @@ impl ExecutionResults {
         success: NodeResultStatus,
     ) -> Result<(), CliError> {
         let mut errors = Vec::new();
-        for (node, ip, result) in outcomes {
+        for NodeOutcome { node, address, result } in outcomes {
             let status = if result.is_ok() { success } else { NodeResultStatus::Failed };
-            self.nodes.push(PerNodeCommandResult { node_id: node, ip, status });
+            self.nodes.push(PerNodeCommandResult { node_id: node, ip: address.unwrap_or_default(), status });
             errors.extend(result.err());
         }
         // The next attempt reports the advice for the failures that remain.

@@ -392,15 +392,20 @@ impl ForestListing {
     }
 }
 
+/// The forests that this machine can find.
+pub(crate) struct FoundForests {
+    pub(crate) forests: Vec<ForestListing>,
+    /// The reason why those of the configured registry are missing, if they are.
+    pub(crate) registry_error: Option<CliError>,
+}
+
 /// Lists the local forests, those with a built-in share as they were last seen, and those in the configured registry. If
 /// that registry cannot be read, returns the others together with the error.
 ///
 /// # Errors
 /// Returns a [`CliError`] if the local registry cannot be read, or if local forests are unsupported and the configured
 /// registry cannot be read.
-pub(crate) fn list_forests(
-    cx: &CliCommandContext<'_>,
-) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
+pub(crate) fn list_forests(cx: &CliCommandContext<'_>) -> Result<FoundForests, CliError> {
     let local = open_local_provider(cx.config_path, cx.env)?;
     let mut forests = match &local {
         Some(local) => summarize_forests(&local.registry_client.read_unverified()?),
@@ -424,9 +429,9 @@ pub(crate) fn list_forests(
     {
         Ok(registry) => forests.extend(registry.iter().flat_map(summarize_forests)),
         Err(error) if local.is_none() && forests.is_empty() => return Err(error),
-        Err(error) => return Ok((forests, Some(error))),
+        Err(error) => return Ok(FoundForests { forests, registry_error: Some(error) }),
     }
-    Ok((forests, None))
+    Ok(FoundForests { forests, registry_error: None })
 }
 
 /// Returns the forest `id` that [`open_forest`] would find, or `None` if the name is free.

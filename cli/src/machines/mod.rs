@@ -53,8 +53,16 @@ use crate::transport::Transport;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
 use crate::ui::progress::ProgressReporter;
 
-/// A node, its address, and the result of stopping or destroying it.
-pub type NodeOutcome = (NodeId, String, Result<(), CliError>);
+/// The result of stopping or destroying one node.
+#[derive(Debug, PartialEq)]
+pub struct NodeOutcome {
+    /// The id of the node.
+    pub node: NodeId,
+    /// The node's address for display, if it is known.
+    pub address: Option<String>,
+    /// The error, if the node may still be there.
+    pub result: Result<(), CliError>,
+}
 
 /// The share of a forest, the client that probes its nodes, and its machines.
 pub(crate) struct Provider {

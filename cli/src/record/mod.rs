@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use self::deployment::{ProvisioningId, SignedBinaries};
 use self::former_machines::FormerMachines;
 use self::loopback::LoopbackNetwork;
-pub use self::status::{known_nodes, mark_removing, publish_status, release_old_artifacts};
+pub use self::status::{KnownNode, known_nodes, mark_removing, publish_status, release_old_artifacts};
 use crate::error::CliError;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef, is_safe_file_name};
 use crate::record::launch_options::StoredEngineLaunchOptions;

@@ -127,15 +127,22 @@ pub fn mark_removing(registry: &Registry, forest: &ForestId, now: Timestamp) -> 
     })
 }
 
-/// Returns every node that is a member or has a registry entry, with its address or an empty string.
-pub fn known_nodes(registry: &Registry, record: &ForestRecord) -> Vec<(NodeId, String)> {
+/// A node that a teardown must remove.
+pub struct KnownNode {
+    pub id: NodeId,
+    /// The node's address, if it is known. It is text, because a registry entry may hold anything.
+    pub address: Option<String>,
+}
+
+/// Returns every node that is a member or has a registry entry.
+pub fn known_nodes(registry: &Registry, record: &ForestRecord) -> Vec<KnownNode> {
     let entries = registry.entries(&record.id);
     let address = |node: &NodeId| match record.address(node) {
-        Some(ip) => ip.to_string(),
-        None => registry.entry(&record.id, node).map(|entry| entry.ip).unwrap_or_default(),
+        Some(ip) => Some(ip.to_string()),
+        None => registry.entry(&record.id, node).map(|entry| entry.ip),
     };
     let registered = entries.iter().filter_map(|entry| entry.id.parse().ok());
     let mut nodes = record.members.clone();
     nodes.extend(registered.filter(|node| !record.members.contains(node)));
-    nodes.into_iter().map(|node| (node.clone(), address(&node))).collect()
+    nodes.into_iter().map(|id| KnownNode { address: address(&id), id }).collect()
 }

@@ -11,24 +11,35 @@ use forest_jetstream::error::NatsResult;
 
 use super::StreamInventoryGatherer;
 
-/// Returns the replicated streams that are stalled, each with its leader.
-pub(super) fn find_stalled(inventory: &StreamInventory) -> Vec<(String, String)> {
+/// A replicated stream that has stopped reading its origins.
+pub(super) struct StalledStream {
+    stream: String,
+    /// The server that led it at that time.
+    leader: String,
+}
+
+/// Returns the replicated streams that are stalled.
+pub(super) fn find_stalled(inventory: &StreamInventory) -> Vec<StalledStream> {
     let stalled = inventory.streams.iter().filter(|stream| {
         stream.replication.replicas.len() > 1
             && stream.suspect_replicas().is_empty()
             && inventory.has_stalled_origin(stream)
     });
-    stalled.filter_map(|stream| Some((stream.name.clone(), stream.replication.leader.clone()?))).collect()
+    stalled
+        .filter_map(|stream| {
+            Some(StalledStream { stream: stream.name.clone(), leader: stream.replication.leader.clone()? })
+        })
+        .collect()
 }
 
 /// Replaces the leaders of the `stalled` streams where that is possible and safe. Health reports the others as
 /// `stream_source_stalled`. A failure ends the pass, so that timeouts cannot add up.
-pub(super) async fn restart_stalled(gatherer: &StreamInventoryGatherer, stalled: Vec<(String, String)>) {
+pub(super) async fn restart_stalled(gatherer: &StreamInventoryGatherer, stalled: Vec<StalledStream>) {
     if stalled.is_empty() {
         return;
     }
     let Ok(nats) = gatherer.connect().await else { return };
-    for (stream, leader) in stalled {
+    for StalledStream { stream, leader } in stalled {
         if let Err(err) = replace_leader(&nats, &stream, &leader).await {
             tracing::debug!(?stream, "failed to restart the origins of a stream: {err}");
             return;

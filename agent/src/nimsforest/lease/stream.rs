@@ -55,7 +55,7 @@ impl<'a> NimsforestSwitchoverRequest<'a> {
     /// the request expires on its own.
     pub async fn withdraw(self) {
         let request = self.lease_stream.read_promote_request().await;
-        if matches!(request, Ok(Some((node, _))) if node == self.node) {
+        if matches!(request, Ok(Some(stored)) if stored.node == self.node) {
             let _ = self.lease_stream.publish_promote_request("").await;
         }
     }
@@ -66,6 +66,15 @@ impl<'a> NimsforestSwitchoverRequest<'a> {
 pub struct LeaderLeaseStreamClient {
     nats: NatsClient,
     jetstream: Context,
+}
+
+/// An operator's request to move NimsForest, as the lease's stream holds it.
+#[derive(Debug)]
+pub struct StoredPromoteRequest {
+    /// The node that is to run NimsForest.
+    pub node: String,
+    /// The request's sequence number in the stream.
+    pub sequence: u64,
 }
 
 impl LeaderLeaseStreamClient {
@@ -122,14 +131,18 @@ impl LeaderLeaseStreamClient {
         }
     }
 
-    /// Returns the node to which an operator has asked to move NimsForest, and the request's sequence number.
+    /// Returns the last request to move NimsForest, unless it was withdrawn.
     ///
     /// # Errors
     /// Fails like [`Self::read_lease`].
-    pub async fn read_promote_request(&self) -> NatsResult<Option<(String, u64)>> {
-        let last = self.last_message(PROMOTE_SUBJECT).await?;
-        let node = last.map(|(sequence, content)| (String::from_utf8_lossy(&content).into_owned(), sequence));
-        Ok(node.filter(|(node, _)| !node.is_empty()))
+    pub async fn read_promote_request(&self) -> NatsResult<Option<StoredPromoteRequest>> {
+        let Some((sequence, content)) = self.last_message(PROMOTE_SUBJECT).await? else { return Ok(None) };
+
+        // An empty message withdraws the request.
+        if content.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(StoredPromoteRequest { node: String::from_utf8_lossy(&content).into_owned(), sequence }))
     }
 
     /// Publishes a request to move NimsForest to `node`. An empty name withdraws the request.
@@ -147,6 +160,7 @@ impl LeaderLeaseStreamClient {
         Ok(self.jetstream.send_publish(subject, message).await?.await?.sequence)
     }
 
+    /// Returns the sequence number and the payload of the last message on `subject`.
     async fn last_message(&self, subject: &str) -> NatsResult<Option<(u64, bytes::Bytes)>> {
         let stream = self
             .jetstream

@@ -42,12 +42,12 @@ impl NodeAddressSelectionStep {
         Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
     }
 
-    /// Returns the node's current addresses, given the peers in `registry`, and a human-readable reason for the choice.
+    /// Returns the node's current addresses, given the peers in `registry`.
     ///
     /// # Errors
     /// Fails with `address_none` if the kernel cannot be queried or no address is usable. The message lists the
     /// rejected addresses.
-    pub fn resolve(&self, registry: Option<&Registry>) -> Result<(NodeAddresses, String), Fault> {
+    pub fn resolve(&self, registry: Option<&Registry>) -> Result<AddressChoice, Fault> {
         let peers = registry.map(|registry| peer_ips(&self.settings, registry)).unwrap_or_default();
         match self.settings.address {
             NodeAddressSetting::Explicit(address) => Ok(use_configured_address(address, peers)),
@@ -62,22 +62,31 @@ impl NodeAddressSelectionStep {
                         );
                         Fault::new(Reason::AddressNone, message)
                     })?;
-                Ok(to_node_addresses(&network, choice))
+                Ok(to_address_choice(&network, choice))
             }
         }
     }
 }
 
-fn to_node_addresses(
+/// The node's addresses, and how they were chosen.
+#[derive(Debug)]
+pub struct AddressChoice {
+    pub addresses: NodeAddresses,
+    /// The reason for the choice, for the operator.
+    pub explanation: String,
+}
+
+fn to_address_choice(
     network: &HostNetwork,
     SelectedNodeAddress { address, explanation }: SelectedNodeAddress,
-) -> (NodeAddresses, String) {
+) -> AddressChoice {
     let source_addresses = source_addresses(network, address).into();
-    (NodeAddresses { address, is_assigned: network.has_address(address), source_addresses }, explanation)
+    let addresses = NodeAddresses { address, is_assigned: network.has_address(address), source_addresses };
+    AddressChoice { addresses, explanation }
 }
 
 /// Uses the configured address, even if the kernel cannot be queried or no interface has that address.
-fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddresses, String) {
+fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> AddressChoice {
     let explanation = format!("{address}: set in agent.yaml");
     match netlink::query_network(peers) {
         Ok(network) => {
@@ -85,11 +94,12 @@ fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddr
             let is_local = address.ip().is_loopback() || network.has_address(address);
             let warning =
                 if is_local { "" } else { ", but the address is not assigned to any local interface" };
-            to_node_addresses(&network, SelectedNodeAddress { address, explanation: explanation + warning })
+            to_address_choice(&network, SelectedNodeAddress { address, explanation: explanation + warning })
         }
         Err(err) => {
             tracing::debug!("{}", netlink_fault(&err));
-            (NodeAddresses { address, is_assigned: false, source_addresses: Arc::default() }, explanation)
+            let addresses = NodeAddresses { address, is_assigned: false, source_addresses: Arc::default() };
+            AddressChoice { addresses, explanation }
         }
     }
 }
@@ -133,7 +143,7 @@ impl ReconcileStep for NodeAddressSelectionStep {
     async fn check(self, registry: Self::Inputs) -> ReconcileStepCheckOutcome {
         let registry = registry.as_ref().map(|last_read| &last_read.registry);
         match self.resolve(registry) {
-            Ok((addresses, explanation)) => ReconcileStepCheckOutcome::new(
+            Ok(AddressChoice { addresses, explanation }) => ReconcileStepCheckOutcome::new(
                 Ok(ReconcileStepSyncStatus::InSync(explanation)),
                 vec![ObservedStateUpdate::Address(addresses)],
             ),

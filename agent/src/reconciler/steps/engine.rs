@@ -60,6 +60,14 @@ pub struct EngineReconcileStep {
     state: Arc<Mutex<EngineReconcileState>>,
 }
 
+/// The result of comparing the engine with its desired state.
+struct EngineComparison {
+    desired: DesiredEngine,
+    decision: ReconcileDecision<EngineProcessAction>,
+    /// What later runs of the agent must know.
+    updates: Vec<EngineFactToPersist>,
+}
+
 impl EngineReconcileStep {
     /// Creates the step. `restarts` protects streams and consumers during the restarts that it decides on itself.
     pub fn new(
@@ -104,13 +112,12 @@ impl EngineReconcileStep {
         &self,
         observed: &ObservedClusterMember,
         id_conflict: Option<Fault>,
-    ) -> Result<(DesiredEngine, ReconcileDecision<EngineProcessAction>, Vec<EngineFactToPersist>), Fault>
-    {
+    ) -> Result<EngineComparison, Fault> {
         let desired = id_conflict
             .map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
         let inputs = self.collect_inputs(observed, &desired)?;
         let (decision, updates) = decide(&inputs, &desired, &self.state());
-        Ok((desired, decision, updates))
+        Ok(EngineComparison { desired, decision, updates })
     }
 
     /// Persists a fact about the engine, such as its version, for later runs of the agent.
@@ -153,7 +160,7 @@ impl ReconcileStep for EngineReconcileStep {
         .await;
         let (restart_needed, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));
         let (result, updates) = match comparison {
-            Ok((_, decision, updates)) => (decision.into(), updates),
+            Ok(EngineComparison { decision, updates, .. }) => (decision.into(), updates),
             Err(fault) => (Err(fault), Vec::new()),
         };
 

@@ -47,7 +47,7 @@ use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{DesiredRunSender, ObservedClusterRecord, ObservedSecrets, ObservedShare};
 use crate::servers::engine::version::BinaryVersionCache;
 
-pub use address::NodeAddressSelectionStep;
+pub use address::{AddressChoice, NodeAddressSelectionStep};
 pub use binaries::BinaryDownloadStep;
 pub use blocking::{DiskThreadQuota, ensure_dir_creatable, run_blocking};
 pub use built_in_share::BuiltInShare;

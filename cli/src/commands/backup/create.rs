@@ -77,6 +77,13 @@ struct BackedUpStreamOutput<'a> {
     reused: bool,
 }
 
+/// A backup that has just been committed.
+struct CreatedBackup {
+    manifest: BackupManifest,
+    /// The location of the manifest, for display.
+    path: String,
+}
+
 impl CreateBackupArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let forest = opened.locate().await;
@@ -87,7 +94,7 @@ impl CreateBackupArgs {
             resume_command: cx.ui.command_with(&[]),
             undo_command: None,
         });
-        let (manifest, path) = match &self.to {
+        let CreatedBackup { manifest, path } = match &self.to {
             Some(place) => self.create_in(&forest, &node, &self.open_place(place, cx)?, progress).await?,
             None => {
                 let request = BackUp { streams: self.stream.clone(), full: self.full, ends_restore: false };
@@ -99,7 +106,7 @@ impl CreateBackupArgs {
                     Some(url) => format!("{url}/{}/{file}", self.forest),
                     None => share.backups(&self.forest).display_path(&file),
                 };
-                (manifest, path)
+                CreatedBackup { manifest, path }
             }
         };
         Ok(build_output(&manifest, &path, cx))
@@ -115,14 +122,14 @@ impl CreateBackupArgs {
         Ok(WritableRepository::in_directory(Arc::new(BackupDirectory::at(dir)?), &self.forest))
     }
 
-    /// Returns the manifest of the new backup, and its path.
+    /// Writes a new backup to `repository` through this machine.
     async fn create_in(
         &self,
         forest: &LocatedForest<'_>,
         node: &NodeId,
         repository: &WritableRepository,
         progress: &mut ProgressReporter,
-    ) -> Result<(BackupManifest, String), CliError> {
+    ) -> Result<CreatedBackup, CliError> {
         let document = forest.provider.registry_client().read_signed(&self.forest)?;
         let recipients: Vec<_> = document.backup_recipients()?.iter().map(ToString::to_string).collect();
 
@@ -143,7 +150,7 @@ impl CreateBackupArgs {
         let manifest =
             forest.call_with_files(node, request, RpcFileAccess::Write(&pending), progress).await?;
         pending.commit(&manifest, trust)?;
-        Ok((manifest, path))
+        Ok(CreatedBackup { manifest, path })
     }
 }
 

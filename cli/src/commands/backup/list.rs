@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
-use crate::machines::dispatch::list_forests;
+use crate::machines::dispatch::{FoundForests, list_forests};
 use crate::observe::backup::instances::InstancePeriods;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust, operator_identity};
@@ -161,7 +161,7 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
 
 /// Fails if the registries can be read and do not have `forest`. Without backups either, the name is probably mistyped.
 fn require_known_forest(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
-    let Ok((forests, None)) = list_forests(cx) else { return Ok(()) };
+    let Ok(FoundForests { forests, registry_error: None }) = list_forests(cx) else { return Ok(()) };
     let known: Vec<String> = forests.into_iter().map(|forest| forest.forest_id).collect();
     if known.iter().any(|name| name == forest.as_str()) {
         return Ok(());

@@ -101,7 +101,10 @@ pub async fn destroy_forest(
 ) -> Result<Vec<NodeOutcome>, CliError> {
     destroy_resources(api, &record.forest_labels(), timeout).await?;
     delete_unused_ssh_keys(api).await?;
-    Ok(known_nodes(registry, record).into_iter().map(|(node, ip)| (node, ip, Ok(()))).collect())
+    Ok(known_nodes(registry, record)
+        .into_iter()
+        .map(|node| NodeOutcome { node: node.id, address: node.address, result: Ok(()) })
+        .collect())
 }
 
 /// Deletes the given Hetzner servers.

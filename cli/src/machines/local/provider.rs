@@ -33,7 +33,7 @@ use crate::machines::{
 };
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
 use crate::record::launch_options::StoredEngineLaunchOptions;
-use crate::record::{self, ForestLifecycleStatus, ForestRecord, deployment, known_nodes};
+use crate::record::{self, ForestLifecycleStatus, ForestRecord, KnownNode, deployment, known_nodes};
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
 use crate::transport::log_files::NodeLogFiles;
 use crate::transport::log_source::LogSource;
@@ -249,19 +249,24 @@ impl Machines for LocalForestProvider {
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let forest = &record.id;
         let mut nodes = known_nodes(registry, record);
-        let orphans = self.nodes_with_directory(forest).into_iter().map(|node| (node, String::new()));
-        let orphans: Vec<_> = orphans.filter(|(node, _)| nodes.iter().all(|(id, _)| id != node)).collect();
-        nodes.extend(orphans);
-        for (node, _) in &nodes {
-            progress.set_status(node.as_str(), "stopping");
+        for id in self.nodes_with_directory(forest) {
+            if nodes.iter().all(|known| known.id != id) {
+                nodes.push(KnownNode { id, address: None });
+            }
         }
-        let results = join_all(nodes.iter().map(|(node, _)| self.remove_node(forest, node))).await;
-        let outcomes: Vec<NodeOutcome> =
-            nodes.into_iter().zip(results).map(|((node, ip), result)| (node, ip, result)).collect();
-        for (node, _, result) in &outcomes {
-            progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
+
+        for node in &nodes {
+            progress.set_status(node.id.as_str(), "stopping");
         }
-        if outcomes.iter().all(|(_, _, result)| result.is_ok()) {
+        let results = join_all(nodes.iter().map(|node| self.remove_node(forest, &node.id))).await;
+
+        let mut outcomes = Vec::new();
+        for (node, result) in nodes.into_iter().zip(results) {
+            progress.finish(node.id.as_str(), if result.is_ok() { "removed" } else { "not removed" });
+            outcomes.push(NodeOutcome { node: node.id, address: node.address, result });
+        }
+
+        if outcomes.iter().all(|outcome| outcome.result.is_ok()) {
             atomic_file::remove_dir_if_exists(&self.layout.forest(forest))?;
         }
         Ok(outcomes)
@@ -278,8 +283,8 @@ impl Machines for LocalForestProvider {
         nodes.sort_by_key(|node| record::node_number(node.as_str()));
         let stop = |node: NodeId| async move {
             let result = self.stop_node(&record.id, &node).await;
-            let address = record.address(&node).map(|ip| ip.to_string()).unwrap_or_default();
-            (node, address, result)
+            let address = record.address(&node).map(|ip| ip.to_string());
+            NodeOutcome { node, address, result }
         };
         join_all(nodes.into_iter().map(stop)).await
     }

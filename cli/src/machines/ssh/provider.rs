@@ -192,7 +192,7 @@ impl Machines for SshProvider {
         let abandon = format!("if the machine is permanently down, run `{forced}` to abandon it");
 
         let uninstall_node = async |(node, machine): (&NodeId, &SshMachine)| {
-            let outcome = match self.uninstall(node, machine, options.delete_data).await {
+            let result = match self.uninstall(node, machine, options.delete_data).await {
                 Err(error) if error.reason == Reason::SshFailed && options.force => {
                     warn_machine_skipped(machine, &error);
                     Ok(())
@@ -202,7 +202,8 @@ impl Machines for SshProvider {
                 }
                 result => result,
             };
-            (node.clone(), hosts.get(node).map(|host| host.ip().to_string()).unwrap_or_default(), outcome)
+            let address = hosts.get(node).map(|host| host.ip().to_string());
+            NodeOutcome { node: node.clone(), address, result }
         };
 
         progress.set_status(record.id.as_str(), "uninstalling forest-agent from the machines");
@@ -217,11 +218,11 @@ impl Machines for SshProvider {
                 warn_machine_unknown(&node);
             } else {
                 let error = not_in_inventory_error(&node).with_fallback(&abandon);
-                node_outcomes.push((node, entry.ip.clone(), Err(error)));
+                node_outcomes.push(NodeOutcome { node, address: Some(entry.ip.clone()), result: Err(error) });
             }
         }
 
-        let is_done = node_outcomes.iter().all(|(_, _, outcome)| outcome.is_ok());
+        let is_done = node_outcomes.iter().all(|outcome| outcome.result.is_ok());
         progress.finish(record.id.as_str(), if is_done { "removed" } else { "forest not fully removed" });
         Ok(node_outcomes)
     }

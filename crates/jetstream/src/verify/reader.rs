@@ -223,8 +223,9 @@ impl ReplicaReader {
                 .ok_or("the connection was closed")?;
 
             if let Some(ack_subject) = &message.reply {
-                let (seq, consumer_seq) = parse_sequences(ack_subject, &self.consumer)
-                    .ok_or("a delivery has no sequence numbers")?;
+                let DeliverySequences { stream: seq, consumer: consumer_seq } =
+                    parse_sequences(ack_subject, &self.consumer)
+                        .ok_or("a delivery has no sequence numbers")?;
                 self.received += 1;
                 if consumer_seq != self.received {
                     return Err("a delivery was lost in transit".into());
@@ -271,11 +272,18 @@ fn next_batch_bytes(bytes: usize, elapsed: Duration) -> usize {
     }
 }
 
+/// The sequence numbers of one delivery.
+#[derive(Debug, PartialEq, Eq)]
+struct DeliverySequences {
+    stream: u64,
+    consumer: u64,
+}
+
 /// Returns the stream and consumer sequence numbers in the acknowledgement subject of a delivery. Both versions of that
 /// subject continue with `.<deliveries>.<stream sequence>.<consumer sequence>` after the consumer's name.
-fn parse_sequences(ack_subject: &str, consumer: &str) -> Option<(u64, u64)> {
+fn parse_sequences(ack_subject: &str, consumer: &str) -> Option<DeliverySequences> {
     let mut numbers = ack_subject.split('.').skip_while(|token| *token != consumer).skip(2);
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    Some(DeliverySequences { stream: numbers.next()?.parse().ok()?, consumer: numbers.next()?.parse().ok()? })
 }
 
 /// Returns a digest of the subject, the headers and the payload. It detects accidents, not forgeries.
@@ -336,7 +344,11 @@ mod tests {
     #[test]
     fn sequence_numbers_are_read_from_both_versions_of_the_acknowledgement_subject() {
         for subject in ["$JS.ACK.S.c.1.70.3.1700.9", "$JS.ACK._.hash.S.c.1.70.3.1700.9.token"] {
-            assert_eq!(parse_sequences(subject, "c"), Some((70, 3)), "{subject}");
+            assert_eq!(
+                parse_sequences(subject, "c"),
+                Some(DeliverySequences { stream: 70, consumer: 3 }),
+                "{subject}"
+            );
         }
         assert_eq!(parse_sequences("$JS.ACK.S.c.1", "c"), None);
     }

@@ -167,7 +167,7 @@ async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError>
     let plan = share.plan().expect("the forest should exist");
     let destroy = async |registry: &Registry| {
         let outcomes = destroy_forest(&api, registry, &plan, WAIT_TIMEOUT).await?;
-        outcomes.into_iter().try_for_each(|(_, _, result)| result)
+        outcomes.into_iter().try_for_each(|outcome| outcome.result)
     };
     teardown_forest(&share.client, &plan, destroy, |_, _| ()).await
 }

@@ -272,7 +272,7 @@ async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_l
         let observed =
             until("the JetStream API responds", async || lease_stream.read_promote_request().await.ok())
                 .await;
-        assert_eq!(observed.map(|(node, _)| node).as_deref(), expected);
+        assert_eq!(observed.map(|request| request.node).as_deref(), expected);
     }
 }
 

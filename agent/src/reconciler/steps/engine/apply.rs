@@ -8,11 +8,11 @@ use forest_core::cluster_record::ClusterRecordFile;
 use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildProcessControlRequest;
 
-use super::EngineReconcileStep;
 use super::action::EngineProcessAction;
 use super::decide::EngineRunOrStopRequest;
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::store_options::RunningEngineStore;
+use super::{EngineComparison, EngineReconcileStep};
 use crate::host::state_file::StateFileKind;
 use crate::membership::client_gate::ClientAdmissionGate;
 use crate::membership::join_marker::JoinMarkerFile;
@@ -39,7 +39,8 @@ impl EngineReconcileStep {
 
         let step = self.clone();
         let observed_copy = observed.clone();
-        let (desired, decision, _) = run_blocking(move || step.compare(&observed_copy, id_conflict)).await?;
+        let EngineComparison { desired, decision, .. } =
+            run_blocking(move || step.compare(&observed_copy, id_conflict)).await?;
         let action = match decision {
             ReconcileDecision::Pending(_, action) => action,
             ReconcileDecision::InSync(detail) => return Ok(detail),

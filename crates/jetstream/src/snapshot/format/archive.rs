@@ -70,6 +70,7 @@ pub(crate) async fn peek_message(
     }
 }
 
+/// Returns the next entry and its length in bytes.
 async fn peek_entry(
     reader: &mut FrameReader<impl ChunkSource>,
 ) -> Result<(SnapshotMessage<'_>, usize), SnapshotError> {

@@ -13,6 +13,7 @@ use forest_core::nats::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
 use forest_core::nats::names::NatsUserName;
 use forest_core::signed_document::{ForestDocument, ShareLocation};
 use forest_core::spec::engine_files::EngineFiles;
+use forest_core::spec::server_config::ServerConfig;
 use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, HetznerSpec, MachineProviderKind, NotifySpec};
 use forest_core::streams::InventoryCompleteness;
 use serde_json::Value;
@@ -70,6 +71,15 @@ pub(crate) struct UpgradeInputs {
     pub(crate) allow_downgrade: bool,
 }
 
+/// The engine that the order of a new forest has selected.
+struct PlantedEngine {
+    kind: EngineKind,
+    /// Its binary, if that is a file on this machine.
+    local_path: Option<PathBuf>,
+    /// The URL from which it came, with its digest.
+    pinned_url: Option<BinaryLocation>,
+}
+
 impl<'a> Change<'a> {
     /// Like [`Self::open`], but a forest that does not exist is observed as one without members.
     pub(crate) async fn open_or_create(
@@ -114,19 +124,7 @@ impl<'a> Change<'a> {
         mut spec: ForestSpec,
         inputs: &NewForestInputs<'_>,
     ) -> Result<(), CliError> {
-        let id = spec.name.clone();
-        let founders = self.observed.members().len();
-        let count = spec.node_count().map_or(founders.max(1), usize::from);
-        if !self.target.is_planting() {
-            return Err(name_taken_error(&id));
-        }
-        if founders > 0 && founders != count {
-            let message = format!("forest {id} has an unfinished plant with {founders} nodes");
-            let next = format!("finish it with `morpheus node repair {id}`, or tear the forest down");
-            return Err(CliError::new(Reason::NameTaken, message).with_next(next));
-        }
-
-        self.target.add_members(count - founders)?;
+        self.add_founders(&spec)?;
         self.set_launch_options(inputs)?;
         if let Some(lost) = inputs.lost {
             inherit_revoked_machines(
@@ -137,9 +135,63 @@ impl<'a> Change<'a> {
         }
 
         spec.provider = self.executor.forest.provider.kind();
+        let engine = self.order_founders(&mut spec, inputs).await?;
+        spec.engine.kind = Some(engine.kind);
+        self.target.document.spec.engine.version = spec.engine.version;
+
+        let source = inputs.lost.unwrap_or(&self.observed.document);
+        let config = server_options::read(Some(source), &spec, self.executor.cx.upload_guard())?;
+        let certificate = load_supplied_certificate(&spec.clients, Some(source))?;
+        inherit_credentials_and_retired_accounts(&mut self.target.document, source);
+        let source = source.spec.clone();
+
+        self.describe_plant(&spec.name, &engine, &config);
+
+        // An unfinished or recreated forest may already have data in that account.
+        let is_empty = self.executor.is_new && inputs.lost.is_none();
+        if is_empty && engine.kind == EngineKind::NatsServer && spec.limit_unused_default_account() {
+            self.target.summary.notes.push(DEFAULT_ACCOUNT_NOTE.to_owned());
+        }
+
+        self.validate_first_options(&spec, &config, &engine).await?;
+        self.require_no_rollout(&spec.name, &config)?;
+        self.target.document.commit_server_config(&config);
+
+        self.target.set_settings(spec, certificate, &self.observed)?;
+        // A forest is recreated as it was, whatever this machine's variables are.
+        if inputs.lost.is_none() {
+            self.set_bucket_credentials(&source)?;
+            self.set_notify_variables()?;
+        }
+        self.set_passwords(&source, |_| inputs.lost.is_none())
+    }
+
+    /// Adds the members of a new forest, or checks that an interrupted plant has as many as `spec`.
+    fn add_founders(&mut self, spec: &ForestSpec) -> Result<(), CliError> {
+        let id = &spec.name;
+        let founders = self.observed.members().len();
+        let count = spec.node_count().map_or(founders.max(1), usize::from);
+        if !self.target.is_planting() {
+            return Err(name_taken_error(id));
+        }
+        if founders > 0 && founders != count {
+            let message = format!("forest {id} has an unfinished plant with {founders} nodes");
+            let next = format!("finish it with `morpheus node repair {id}`, or tear the forest down");
+            return Err(CliError::new(Reason::NameTaken, message).with_next(next));
+        }
+
+        self.target.add_members(count - founders)
+    }
+
+    /// Prepares the order of the founders' machines, and checks the engine that it selects against `spec`.
+    async fn order_founders(
+        &mut self,
+        spec: &mut ForestSpec,
+        inputs: &NewForestInputs<'_>,
+    ) -> Result<PlantedEngine, CliError> {
         let named = self.executor.options.binaries.named_engine();
         let mistake = named.and_then(|(engine, _)| {
-            check_engine(engine, &spec, &self.target.document.engine_files, inputs.accept_exposure).err()
+            check_engine(engine, spec, &self.target.document.engine_files, inputs.accept_exposure).err()
         });
 
         // A resumed or recreated forest has its settings already, whichever device planted it.
@@ -164,61 +216,69 @@ impl<'a> Change<'a> {
             Err(error) => return Err(mistake.unwrap_or(error)),
         };
 
-        let engine = quote.binaries.engine_kind;
-        let local_engine = quote.local_engine.clone();
-        let engine_url = quote.binaries.pinned_engine_url();
-        check_engine(engine, &spec, &document.engine_files, inputs.accept_exposure)?;
-        spec.engine.kind = Some(engine);
-        document.spec.engine.version = spec.engine.version;
+        let engine = PlantedEngine {
+            kind: quote.binaries.engine_kind,
+            local_path: quote.local_engine.clone(),
+            pinned_url: quote.binaries.pinned_engine_url(),
+        };
+        check_engine(engine.kind, spec, &document.engine_files, inputs.accept_exposure)?;
+        Ok(engine)
+    }
 
-        let source = inputs.lost.unwrap_or(&self.observed.document);
-        let config = server_options::read(Some(source), &spec, self.executor.cx.upload_guard())?;
-        let certificate = load_supplied_certificate(&spec.clients, Some(source))?;
-        inherit_credentials_and_retired_accounts(document, source);
-
+    /// Adds the new forest, its files and its variables to the plan's summary.
+    fn describe_plant(&mut self, id: &ForestId, engine: &PlantedEngine, config: &ServerConfig) {
+        let document = &self.target.document;
         let summary = &mut self.target.summary;
+
         let detail = format!(
             "a new {} forest that runs {}",
             self.executor.forest.record.provider,
-            engine.display_name()
+            engine.kind.display_name()
         );
         summary.changes.push(PlannedChange::new(ChangeAction::Plant, id.as_str(), detail));
-        if let Some(url) = engine_url {
+        if let Some(url) = &engine.pinned_url {
             summary.add(ChangeAction::Add, "engine.binary", url.to_string());
         }
+
         summary
             .changes
             .extend(engine_files::describe_changes(&EngineFiles::default(), &document.engine_files));
         summary.warnings.extend(engine_files::describe_unset_variables(document));
         let variables: BTreeSet<&String> = document.env.keys().chain(config.secrets.keys()).collect();
         summary.changes.extend(variables.into_iter().map(|name| PlannedChange::upload(name)));
+    }
 
-        // An unfinished or recreated forest may already have data in that account.
-        let is_empty = self.executor.is_new && inputs.lost.is_none();
-        if is_empty && engine == EngineKind::NatsServer && spec.limit_unused_default_account() {
-            summary.notes.push(DEFAULT_ACCOUNT_NOTE.to_owned());
-        }
-
+    /// Has the engine check `config` on this machine, or notes in the summary why it cannot.
+    async fn validate_first_options(
+        &mut self,
+        spec: &ForestSpec,
+        config: &ServerConfig,
+        engine: &PlantedEngine,
+    ) -> Result<(), CliError> {
+        let summary = &mut self.target.summary;
         let is_unconfirmed = self.executor.is_spec_unconfirmed;
+
         // The engine of an unfinished forest may come from a machine that the spec names.
         if self.executor.options.binaries.has_unconfirmed_servers || is_unconfirmed && !self.executor.is_new {
             summary.defer_check("the version of nats-server, and whether it accepts the options, because that runs the binary");
         } else if is_unconfirmed && !config.secrets.is_empty() {
             summary.defer_check(server_options::OPTIONS_WITH_SECRETS);
-        } else if server_options::validate_locally(
-            &config.clone().with_accounts_of(&spec),
-            local_engine.as_deref(),
-        )
-        .await?
-            == server_options::LocalValidation::Unavailable
-        {
-            let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server` and the accounts";
-            summary.notes.push(note.to_owned());
+        } else {
+            let config = config.clone().with_accounts_of(spec);
+            let validation = server_options::validate_locally(&config, engine.local_path.as_deref()).await?;
+            if validation == server_options::LocalValidation::Unavailable {
+                let note = "the forest's nats-server cannot run on this machine, so only the new nodes will check `server` and the accounts";
+                summary.notes.push(note.to_owned());
+            }
         }
+        Ok(())
+    }
 
+    /// Refuses a `config` that the running founders of an interrupted plant would have to roll out.
+    fn require_no_rollout(&self, id: &ForestId, config: &ServerConfig) -> Result<(), CliError> {
         // A forest is unfinished while one founder is missing, so the others may already hold data.
         if self.observed.reports().any(|report| report.leader.is_some())
-            && config != document.committed_server_config()
+            && *config != self.target.document.committed_server_config()
         {
             let message = format!(
                 "forest {id} is unfinished but already serves JetStream, and a plant cannot change `server` or \
@@ -227,16 +287,7 @@ impl<'a> Change<'a> {
             let next = format!("finish it with `morpheus node repair {id}`, then run this command again");
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
-
-        document.commit_server_config(&config);
-        let source = source.spec.clone();
-        self.target.set_settings(spec, certificate, &self.observed)?;
-        // A forest is recreated as it was, whatever this machine's variables are.
-        if inputs.lost.is_none() {
-            self.set_bucket_credentials(&source)?;
-            self.set_notify_variables()?;
-        }
-        self.set_passwords(&source, |_| inputs.lost.is_none())
+        Ok(())
     }
 
     /// Reads the credentials for the target's bucket. If their variables are not set, the forest keeps its credentials,

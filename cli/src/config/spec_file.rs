@@ -12,7 +12,7 @@ use crate::error::CliError;
 #[derive(Debug)]
 pub(crate) struct SpecSource {
     path: PathBuf,
-    document: YamlNode,
+    root: YamlNode,
 }
 
 impl SpecSource {
@@ -23,7 +23,7 @@ impl SpecSource {
 
     /// Returns whether the file has the dotted `key`.
     pub(crate) fn has_key(&self, key: &str) -> bool {
-        let mut node = &self.document;
+        let mut node = &self.root;
         for part in key.split('.') {
             let Some((_, value)) = node.entries().iter().find(|(key, _)| key.name == part) else {
                 return false;
@@ -35,7 +35,7 @@ impl SpecSource {
 
     /// Returns the position of the dotted `key`, or of the closest section above it that the file has.
     pub(crate) fn position(&self, key: &str) -> (&Path, YamlLineAndColumn) {
-        let mut node = &self.document;
+        let mut node = &self.root;
         let mut position = YamlLineAndColumn::START;
         for part in key.split('.') {
             let Some((found, value)) = node.entries().iter().find(|(key, _)| key.name == part) else { break };
@@ -53,9 +53,9 @@ pub(crate) fn load_spec(path: &Path) -> Result<(ForestSpec, SpecSource), CliErro
         let remedy = "pass a spec with --file; `morpheus export FOREST` prints that of an existing forest";
         return Err(ConfigError::unreadable(path, "is not a file", remedy).into());
     }
-    let (mut spec, document) = ForestSpec::parse_with_positions(&yaml::load(source)?)
+    let (mut spec, root) = ForestSpec::parse_with_positions(&yaml::load(source)?)
         .map_err(|problem| ConfigError::invalid(path, &problem))?;
     let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))?;
     spec.resolve_paths(absolute.parent().unwrap_or(&absolute));
-    Ok((spec, SpecSource { path: path.to_owned(), document }))
+    Ok((spec, SpecSource { path: path.to_owned(), root }))
 }

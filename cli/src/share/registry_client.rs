@@ -274,7 +274,7 @@ impl RegistryClient {
         if self.is_built_in {
             self.cache(&self.files.file, None);
         }
-        let documents = [cluster_record::file_paths(forest), signed_document::document_paths(forest)];
+        let shared_files = [cluster_record::file_paths(forest), signed_document::document_paths(forest)];
         let names = match self.backend.list(RECORD_DIR) {
             Ok(names) => names,
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
@@ -282,7 +282,7 @@ impl RegistryClient {
         };
         let paths = names.into_iter().map(|name| format!("{RECORD_DIR}/{name}"));
         let belongs_to_forest = |path: &String| {
-            let names = documents.iter().flat_map(|files| [&files.file, &files.last_good]);
+            let names = shared_files.iter().flat_map(|files| [&files.file, &files.last_good]);
             let mut suffixes = names.filter_map(|name| path.strip_prefix(name.as_str()));
             suffixes.any(|suffix| suffix.is_empty() || suffix.starts_with(".corrupt-"))
         };
@@ -302,7 +302,7 @@ impl RegistryClient {
 }
 
 /// Tests write access to a registry backend. It takes the registry's real write lease, writes and replaces a scratch
-/// document, and deletes it again.
+/// file, and deletes it again.
 ///
 /// # Errors
 /// Returns the [`CliError`] that a real update would return. If the lease stays held for several seconds, the error

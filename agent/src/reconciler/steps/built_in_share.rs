@@ -51,7 +51,7 @@ impl BuiltInShare {
         cached.as_ref().map(|(_, document)| document.clone()).ok_or_else(missing)
     }
 
-    /// Returns a text that changes with the share's documents. It contacts the host even if that has just failed.
+    /// Returns a text that changes with the share's files. It contacts the host even if that has just failed.
     pub fn stamp(&self) -> Result<String, ShareFailure> {
         let document = self.document()?;
         let generation = document.content().share_generation();

@@ -1,4 +1,4 @@
-//! Reads and writes the documents on the share.
+//! Reads and writes the signed document and the other shared files on the share.
 
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;

@@ -198,13 +198,17 @@ fn modules_import_only_from_lower_layers() {
 }
 
 #[test]
-fn paths_in_the_architecture_map_exist() {
-    let text = read("docs/ARCHITECTURE.md");
+fn paths_in_the_architecture_map_and_the_contributors_guide_exist() {
     let is_path = |span: &&str| span.contains("/src/") && !span.contains(char::is_whitespace);
-    let paths: Vec<_> = text.split('`').filter(is_path).collect();
-    assert!(!paths.is_empty(), "the search no longer finds the paths");
-    for path in paths {
-        assert!(root().join(path).exists(), "docs/ARCHITECTURE.md names {path}, which does not exist");
+
+    for page in ["docs/ARCHITECTURE.md", "CONTRIBUTING.md"] {
+        let text = read(page);
+        let paths: Vec<_> = text.split('`').filter(is_path).collect();
+        assert!(!paths.is_empty(), "the search no longer finds the paths in {page}");
+
+        for path in paths {
+            assert!(root().join(path).exists(), "{page} names {path}, which does not exist");
+        }
     }
 }
 

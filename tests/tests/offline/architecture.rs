@@ -6,20 +6,19 @@ use std::path::Path;
 
 use crate::repository::{files, read, root};
 
-/// Each crate's directory, with the dependencies that are forbidden for it.
-const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
-    ("crates/core", &["forest-jetstream", "forest-agent", "morpheus", "forest-tests", "axum"]),
-    ("crates/jetstream", &["forest-agent", "morpheus", "forest-tests"]),
-    ("agent", &["morpheus", "forest-tests"]),
-    ("cli", &["forest-agent", "forest-tests"]),
-    ("cloud-init", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
+/// The external crates that a library must not depend on, by its directory.
+const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
+    ("crates/basics", &["axum", "async-nats"]),
+    ("crates/shared-file", &["tokio", "reqwest", "axum", "async-nats"]),
+    ("crates/core", &["axum", "async-nats"]),
+    ("cloud-init", &["tokio", "reqwest", "axum"]),
 ];
 
-/// The modules of forest-core that its feature `async` enables.
-const ASYNC_CORE_MODULES: [&str; 4] = [
+/// Path prefixes of the modules that the feature `async` of their crate enables.
+const ASYNC_MODULES: [&str; 4] = [
     "crates/core/src/backup/s3.rs",
     "crates/core/src/streams/data_guard.rs",
-    "crates/basics/src/http.rs",
+    "crates/basics/src/http",
     "crates/basics/src/wait.rs",
 ];
 
@@ -73,6 +72,69 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("backup/temp_server.rs", &["fs::Permissions"]),
 ];
 
+/// A row of the table of crates in `docs/ARCHITECTURE.md`.
+struct DocumentedCrate {
+    name: String,
+    folder: String,
+    /// The package names of the workspace's crates that it depends on.
+    uses: BTreeSet<String>,
+}
+
+/// The other tests take the shipped code from this table.
+#[test]
+fn table_of_crates_lists_every_program_and_library() {
+    let mut expected = BTreeSet::from(["agent", "cli", "cloud-init"].map(str::to_owned));
+    for file in files() {
+        if let Some(folder) = file.strip_suffix("/Cargo.toml")
+            && folder.starts_with("crates/")
+        {
+            expected.insert(folder.to_owned());
+        }
+    }
+
+    let documented: BTreeSet<_> = documented_crates().into_iter().map(|row| row.folder).collect();
+    assert_eq!(documented, expected, "update the table of crates in docs/ARCHITECTURE.md");
+}
+
+#[test]
+fn crates_depend_only_on_the_lower_crates_that_the_table_lists() {
+    let crates = documented_crates();
+    for (index, DocumentedCrate { name, folder, uses }) in crates.iter().enumerate() {
+        let manifest = read(&format!("{folder}/Cargo.toml"));
+        assert!(manifest.contains(&format!("name = \"{name}\"")), "{folder} is not the crate {name}");
+
+        let declared: BTreeSet<_> = dependencies(&manifest)
+            .into_iter()
+            .filter(|other| other.starts_with("forest-") || ["morpheus", "xtask"].contains(other))
+            .map(str::to_owned)
+            .collect();
+        assert_eq!(&declared, uses, "{folder}/Cargo.toml differs from the table in docs/ARCHITECTURE.md");
+
+        assert!(
+            !uses.contains("forest-agent"),
+            "{name} depends on a program; move the shared code to a library"
+        );
+        for other in uses {
+            let is_lower = crates[index + 1..].iter().any(|row| row.name == *other);
+            assert!(is_lower, "{name} depends on {other}, which is not below it in docs/ARCHITECTURE.md");
+        }
+    }
+}
+
+/// A rule about a file that has moved would otherwise pass without checking anything.
+#[test]
+fn paths_in_these_rules_exist() {
+    let sources = sources();
+    for prefix in
+        ASYNC_MODULES.into_iter().chain(ENGINE_IMPLEMENTATIONS).chain(STORE_MODULES).chain([FLOCK_MODULE])
+    {
+        assert!(sources.iter().any(|file| file.starts_with(prefix)), "no path starts with {prefix}");
+    }
+    for (suffix, _) in CALLS_OUTSIDE_STORES {
+        assert!(sources.iter().any(|file| file.ends_with(suffix)), "no path ends with {suffix}");
+    }
+}
+
 #[test]
 fn crates_have_no_forbidden_dependencies() {
     for (folder, forbidden) in FORBIDDEN_DEPENDENCIES {
@@ -107,7 +169,9 @@ fn jetstream_crate_uses_neither_the_registry_nor_the_signed_document() {
 #[test]
 fn agent_takes_the_names_of_its_state_files_from_one_table() {
     let mut files = ["state_dir.join(\"", "runtime_dir.join(\""].map(production_files_with).concat();
-    files.retain(|file| file.starts_with("agent/"));
+    let folders = folders_of_only_the_agent();
+    files.retain(|file| is_in_any(file, &folders));
+
     // It names the password of a trial mount. A row for that would also match the mount point.
     assert_eq!(files, ["agent/src/commands/uninstall.rs"], "add the file to `StateFileKind`");
 }
@@ -140,16 +204,25 @@ fn only_the_mover_changes_replica_counts_and_placement() {
 
 /// The registry protocol and forest-cloud-init must build without an async runtime or an HTTP client.
 #[test]
-fn core_crate_uses_tokio_and_reqwest_only_in_its_optional_modules() {
-    let manifest = read("crates/core/Cargo.toml");
-    for name in ["tokio", "reqwest"] {
-        let declaration = format!("\n{name} = {{ workspace = true, optional = true }}");
-        assert!(manifest.contains(&declaration), "{name} must be an optional dependency of core");
-        let mut uses = lines_with("crates/core", &format!("{name}::"));
-        uses.retain(|line| !ASYNC_CORE_MODULES.iter().any(|module| line.starts_with(module)));
-        assert_eq!(uses, [""; 0], "{name} is allowed only in {ASYNC_CORE_MODULES:?}");
+fn basics_and_core_use_tokio_and_reqwest_only_in_their_optional_modules() {
+    for folder in ["crates/basics", "crates/core"] {
+        let manifest = read(&format!("{folder}/Cargo.toml"));
+        for name in ["tokio", "reqwest"] {
+            let declaration = format!("\n{name} = {{ workspace = true, optional = true }}");
+            assert!(manifest.contains(&declaration), "{name} must be an optional dependency of {folder}");
+
+            let mut uses = lines_with(folder, &format!("{name}::"));
+            uses.retain(|line| !ASYNC_MODULES.iter().any(|module| line.starts_with(module)));
+            assert_eq!(uses, [""; 0], "{name} is allowed only in {ASYNC_MODULES:?}");
+        }
     }
-    assert!(read("cloud-init/Cargo.toml").contains("forest-core.workspace = true"));
+
+    for folder in folders_of("forest-cloud-init") {
+        let manifest = read(&format!("{folder}/Cargo.toml"));
+        for line in manifest.lines().filter(|line| line.starts_with("forest-")) {
+            assert!(!line.contains("async"), "{folder} must not enable the feature: {line}");
+        }
+    }
 }
 
 /// `make demo` builds xtask together with the two programs. Another dependency or feature could change how their shared
@@ -174,9 +247,20 @@ fn xtask_crate_requires_only_dependencies_that_the_agent_or_cli_crate_also_has()
 #[test]
 fn modules_import_only_from_lower_layers() {
     let documented = documented_layers();
-    assert!(documented.contains_key("agent/src"), "docs/ARCHITECTURE.md lists no layers for agent/src");
+    for folder in ["agent/src", "cli/src", "crates/core/src"] {
+        assert!(documented.contains_key(folder), "docs/ARCHITECTURE.md lists no layers for {folder}");
+    }
+
     for (folder, layers) in documented {
         let layer = |module: &str| layers.iter().position(|layer| layer.iter().any(|name| name == module));
+        for module in layers.iter().flatten() {
+            let path = root().join(&folder).join(module);
+            assert!(
+                path.exists() || path.with_extension("rs").exists(),
+                "docs/ARCHITECTURE.md lists {folder}/{module}, which does not exist"
+            );
+        }
+
         for file in sources() {
             let Some(module) = file.strip_prefix(&format!("{folder}/")).and_then(module_of) else {
                 continue;
@@ -195,6 +279,13 @@ fn modules_import_only_from_lower_layers() {
             }
         }
     }
+}
+
+#[test]
+fn imports_are_found_after_the_declaration_of_a_test_module() {
+    let code =
+        "#[cfg(test)]\nmod tests;\nuse crate::spec;\n#[cfg(test)]\nmod tests {\nuse crate::testing;\n}";
+    assert_eq!(imports(code), BTreeSet::from(["spec".to_owned()]));
 }
 
 #[test]
@@ -252,7 +343,12 @@ fn string_errors_are_found_in_nested_and_multi_line_types() {
 
 #[test]
 fn at_most_four_agent_files_outside_the_engine_implementations_mention_the_engine_kind() {
-    let lines = ["EngineKind", "settings.engine.kind"].map(|text| lines_with("agent", text)).concat();
+    let mut lines = Vec::new();
+    for folder in folders_of_only_the_agent() {
+        lines.extend(lines_with(&folder, "EngineKind"));
+        lines.extend(lines_with(&folder, "settings.engine.kind"));
+    }
+
     let files: BTreeSet<_> = lines
         .iter()
         .filter_map(|line| line.split(':').next())
@@ -268,12 +364,19 @@ fn at_most_four_agent_files_outside_the_engine_implementations_mention_the_engin
 /// Some of these compile for Android or macOS, and fail only when they run.
 #[test]
 fn morpheus_uses_linux_only_interfaces_only_through_the_platform_module() {
-    for interface in ["\"/proc", "pidfd_", "openat2(", "OFlags::PATH", "ClockId::Boottime"] {
-        let mut uses = [lines_with("crates/core/src", interface), lines_with("cli/src", interface)].concat();
-        uses.retain(|line| !line.starts_with("crates/basics/src/platform/"));
-        assert_eq!(uses, [""; 0], "{interface} is allowed only in forest_basics::platform");
+    for folder in folders_of("morpheus") {
+        let folder = format!("{folder}/src");
+        for interface in ["\"/proc", "pidfd_", "openat2(", "OFlags::PATH", "ClockId::Boottime"] {
+            let mut uses = lines_with(&folder, interface);
+            uses.retain(|line| !line.starts_with("crates/basics/src/platform/"));
+            assert_eq!(uses, [""; 0], "{interface} is allowed only in forest_basics::platform");
+        }
+
+        let mut uses = lines_with(&folder, "TrustRoots::System");
+        // This file implements the variant for the agent.
+        uses.retain(|line| !line.starts_with("crates/basics/src/http.rs"));
+        assert_eq!(uses, [""; 0], "use system_roots::load");
     }
-    assert_eq!(lines_with("cli/src", "TrustRoots::System"), [""; 0], "use system_roots::load");
 }
 
 #[test]
@@ -288,13 +391,12 @@ fn only_one_source_module_uses_the_file_locking_crate() {
 #[test]
 fn agent_accesses_the_engines_directories_only_through_engine_dir() {
     let mut violations = Vec::new();
-    for file in sources() {
-        let module = file.strip_prefix("agent/src/").and_then(module_of);
+    for file in production_sources(&folders_of_only_the_agent()) {
         let text = read(&file);
-        let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
+        let code = without_inline_tests(&text);
         let knows_store = STORE_MODULES.iter().any(|prefix| file.starts_with(prefix))
             || ["data_dir", "store_dir", "stores_dir"].iter().any(|name| code.contains(name));
-        if !knows_store || module.is_none() || file == "crates/host/src/engine_dir.rs" {
+        if !knows_store || file == "crates/host/src/engine_dir.rs" {
             continue;
         }
         let allowed = CALLS_OUTSIDE_STORES.iter().filter(|(name, _)| file.ends_with(name));
@@ -326,6 +428,52 @@ fn no_repository_file_hardcodes_the_hostname_of_a_package_registry() {
     }
 }
 
+/// Returns the table of crates in `docs/ARCHITECTURE.md`, with the highest crate first.
+fn documented_crates() -> Vec<DocumentedCrate> {
+    let text = read("docs/ARCHITECTURE.md");
+    let rows = text.lines().skip_while(|line| !line.starts_with("| Crate |")).skip(2);
+
+    let mut crates = Vec::new();
+    for row in rows.take_while(|line| line.starts_with('|')) {
+        let cells: Vec<_> = row.split('|').map(str::trim).collect();
+        let ["", name, folder, _contents, uses, ""] = cells[..] else {
+            panic!("this row of the table of crates does not have four cells: {row}");
+        };
+        crates.push(DocumentedCrate {
+            name: name.to_owned(),
+            folder: folder.trim_matches('`').to_owned(),
+            uses: uses.split_terminator(", ").map(|other| format!("forest-{other}")).collect(),
+        });
+    }
+    crates
+}
+
+/// Returns the directories of `program` and of every library that is compiled into it.
+fn folders_of(program: &str) -> Vec<String> {
+    let mut names = BTreeSet::from([program.to_owned()]);
+    let mut folders = Vec::new();
+    // One pass is enough, because each crate is listed above those that it uses.
+    for row in documented_crates() {
+        if names.contains(&row.name) {
+            names.extend(row.uses);
+            folders.push(row.folder);
+        }
+    }
+
+    assert!(!folders.is_empty(), "the table of crates does not list {program}");
+    folders
+}
+
+/// Returns the directories of forest-agent and of the libraries that it does not share with morpheus.
+fn folders_of_only_the_agent() -> Vec<String> {
+    let of_morpheus = folders_of("morpheus");
+    folders_of("forest-agent").into_iter().filter(|folder| !of_morpheus.contains(folder)).collect()
+}
+
+fn is_in_any(file: &str, folders: &[String]) -> bool {
+    folders.iter().any(|folder| Path::new(file).starts_with(folder))
+}
+
 /// Returns the module layers listed in `docs/ARCHITECTURE.md`, keyed by directory, with the highest layer first.
 fn documented_layers() -> BTreeMap<String, Vec<Vec<String>>> {
     let text = read("docs/ARCHITECTURE.md");
@@ -342,16 +490,27 @@ fn documented_layers() -> BTreeMap<String, Vec<Vec<String>>> {
 
 /// Returns the top-level module of a path relative to `src`, or `None` for crate roots and test code.
 fn module_of(path: &str) -> Option<&str> {
-    let is_for_tests = |part: &str| ["tests", "model"].contains(&part) || part.ends_with("_tests");
-    let is_crate = ["lib.rs", "main.rs"].contains(&path);
-    let first = path.split('/').next()?;
-    let test = path.trim_end_matches(".rs").split('/').any(is_for_tests);
-    (!is_crate && !test).then(|| first.trim_end_matches(".rs"))
+    if ["lib.rs", "main.rs"].contains(&path) || is_test_file(path) {
+        return None;
+    }
+    path.trim_end_matches(".rs").split('/').next()
+}
+
+fn is_test_file(path: &str) -> bool {
+    // Elsewhere, a module called `model` is the simulation for a property test.
+    let may_be_simulation = !path.contains("registry/model");
+    let mut modules = path.trim_end_matches(".rs").split('/');
+    modules.any(|name| name == "tests" || name.ends_with("_tests") || (name == "model" && may_be_simulation))
+}
+
+/// Returns `text` up to its inline test module. Production code may follow a mere `mod tests;`.
+fn without_inline_tests(text: &str) -> &str {
+    text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default()
 }
 
 /// Returns the top-level modules that non-test code refers to as `crate::module` or in `crate::{…}`.
 fn imports(text: &str) -> BTreeSet<String> {
-    let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
+    let code = without_inline_tests(text);
     let code: Vec<_> = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
     let mut modules = BTreeSet::new();
     let name = |text: &str| text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>();
@@ -405,6 +564,8 @@ fn sources() -> Vec<String> {
 
 /// Returns the non-comment lines in `folder` that contain `text`, formatted as `file: line`.
 fn lines_with(folder: &str, text: &str) -> Vec<String> {
+    assert!(root().join(folder).is_dir(), "the directory {folder} does not exist");
+
     let mut matches = Vec::new();
     for file in sources().iter().filter(|file| Path::new(file).starts_with(folder)) {
         let content = read(file);
@@ -414,17 +575,20 @@ fn lines_with(folder: &str, text: &str) -> Vec<String> {
     matches
 }
 
+/// Returns the source files of the crates in `folders`, without those of tests.
+fn production_sources(folders: &[String]) -> Vec<String> {
+    let mut files = sources();
+    files.retain(|file| is_in_any(file, folders) && file.contains("/src/") && !is_test_file(file));
+    files
+}
+
 /// Returns the files of the shipped crates that contain `text` outside comments and tests.
 fn production_files_with(text: &str) -> Vec<String> {
-    let mut files = sources();
-    files.retain(|file| {
-        FORBIDDEN_DEPENDENCIES
-            .iter()
-            .any(|(folder, _)| file.strip_prefix(&format!("{folder}/src/")).and_then(module_of).is_some())
-    });
+    let folders: Vec<_> = documented_crates().into_iter().map(|row| row.folder).collect();
+    let mut files = production_sources(&folders);
     files.retain(|file| {
         let content = read(file);
-        let code = content.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+        let code = without_inline_tests(&content);
         code.lines().any(|line| line.contains(text) && !line.trim_start().starts_with("//"))
     });
     files

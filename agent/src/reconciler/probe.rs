@@ -188,7 +188,7 @@ pub async fn run(
     }
 }
 
-/// What one probe of this node's servers has found.
+/// The result of one probe of this node's servers.
 struct ProbedServers {
     /// The engine's responses, or `None` if it is not running.
     engine: Option<EngineProbeResult>,

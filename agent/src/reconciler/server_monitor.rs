@@ -284,7 +284,7 @@ fn has_no_free_blocks(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|stat| stat.f_blocks > 0 && stat.f_bavail == 0)
 }
 
-/// How the store's directory compares with the one that the previous disk check found.
+/// The store's directory, compared with the one that the previous disk check found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StoreDirectory {
     Unchanged,

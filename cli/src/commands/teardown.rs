@@ -164,7 +164,7 @@ impl TeardownArgs {
     }
 }
 
-/// What outlives a forest, so that it can be recreated from a backup.
+/// The backups, binaries and keys that outlive a forest, so that it can be recreated from a backup.
 struct KeptForRestore {
     /// The location of its backups on the share, if there are any.
     backups: Option<String>,

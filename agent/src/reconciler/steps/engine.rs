@@ -64,7 +64,7 @@ pub struct EngineReconcileStep {
 struct EngineComparison {
     desired: DesiredEngine,
     decision: ReconcileDecision<EngineProcessAction>,
-    /// What later runs of the agent must know.
+    /// The facts to persist for later runs of the agent.
     updates: Vec<EngineFactToPersist>,
 }
 

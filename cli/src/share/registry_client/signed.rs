@@ -73,7 +73,7 @@ type OfferedFile = Result<SignedForestDocument, DocumentRejection>;
 /// The newest verified document, or the reason why there is none.
 type VerifiedOrRejected = Result<TrustedDocument, DocumentRejection>;
 
-/// What this machine has done with a signed document from a node.
+/// The outcome of importing a signed document from a node.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use]
 pub enum DocumentImport {

@@ -2,7 +2,7 @@
 
 use forest_basics::secret::Secret;
 
-/// What the operator has last done to one environment variable of the engines.
+/// The state of one environment variable of the engines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineVariable {
     /// The engines get this value, which must not be empty.

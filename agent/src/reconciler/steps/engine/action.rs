@@ -1,4 +1,4 @@
-//! What the step can do to a running engine.
+//! The actions that the step can take on a running engine.
 
 use super::restart::PendingEngineRestart;
 

@@ -88,7 +88,13 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     assert_matches_schema("change", &json);
     assert_eq!(json["new_servers"]["count"], 3);
     assert_eq!(json["new_servers"]["each"]["monthly"]["net"], "3.4900");
-    let text = dry_run(&["-v"]).stdout;
+
+    let verbose = dry_run(&["-v"]);
+    for request in ["/server_types: 200 in ", "/registry.json: 404 in "] {
+        assert!(verbose.stderr.contains(request), "the log lacks {request}: {}", verbose.stderr);
+    }
+
+    let text = verbose.stdout;
     let (_, after_heading) = text.split_once("(secrets masked):\n").unwrap();
     let user_data = after_heading.split_once("\ndry run: ").unwrap().0.trim_end().to_owned();
     assert!(

@@ -1,4 +1,4 @@
-# NimsForest's own configuration, which a spec names in `engine.files`. See docs/guides/nimsforest.md.
+# NimsForest's own configuration, which a spec names in `engine.files`. See docs/guides/webhooks.md.
 sources:
   shop: { type: http_webhook, path: /shop, publishes: river.shop, secret: "${SHOP_SECRET}" }
 trees:

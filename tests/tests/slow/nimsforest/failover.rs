@@ -65,7 +65,7 @@ pub(super) fn kill_host(forest: &mut NimsforestFixture, n: usize) {
 }
 
 /// Waits until the server on host `n`, which held the only stream replicas, has become meta leader after the streams
-/// were scaled up. Killing it earlier may lose messages (`docs/guides/nimsforest.md`).
+/// were scaled up. Killing it earlier may lose messages (`docs/design/nimsforest.md`).
 #[track_caller]
 pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsforestFixture, n: usize) {
     // NimsForest was stopped for the scale-up.

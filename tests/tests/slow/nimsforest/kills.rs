@@ -24,7 +24,7 @@ fn kills_of_the_active_process_and_of_its_host_lose_no_messages() {
     for _ in 0..rounds {
         killed_process_restarts_on_its_node_unless_the_lease_expires(&forest);
     }
-    // A second host failure occasionally leaves RIVER without a leader (`docs/guides/nimsforest.md`).
+    // A second host failure occasionally leaves RIVER without a leader (`docs/design/nimsforest.md`).
     for _ in 0..rounds {
         nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_standby(&mut forest);
     }

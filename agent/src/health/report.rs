@@ -12,7 +12,6 @@ use forest_core::health::{
     InformationalHealthNotice, NimsforestRole, PeerConnectivityReport, ReportedHealthCheckResult,
     RunningBinaries,
 };
-use forest_core::streams::StreamProblem;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 

@@ -665,7 +665,7 @@ pub fn read_fault(settings: &AgentSettings, err: &FileReadError) -> Fault {
         message = format!("{path}: {message}");
     }
     let fault = Fault::new(err.reason(), message);
-    let denied = matches!(err, FileReadError::Unreadable(err) if err.kind == registry::RegistryBackendErrorKind::Denied);
+    let denied = matches!(err, FileReadError::Unreadable(err) if err.kind == forest_shared_file::RegistryBackendErrorKind::Denied);
     if denied { fault.mark_needs_root() } else { fault }
 }
 

@@ -194,7 +194,8 @@ impl SimulatedHostsBridgeNetwork {
     pub fn shell_as(&self, n: usize, user: &str, script: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace(n), "setpriv", "--reuid", user]);
-        command.args(["timeout", "120", "bash", "-c", script]);
+        // A test that kills the command reaches only `timeout`, which the script would otherwise outlive.
+        command.args(["timeout", "120", "setpriv", "--pdeathsig", "KILL", "bash", "-c", script]);
         command
     }
 

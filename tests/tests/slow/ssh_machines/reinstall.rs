@@ -97,6 +97,11 @@ fn repair_after_a_reinstall_uses_the_members_own_store_and_never_silently_starts
     let _ = run_plant(machines, "node repair grove --yes").assert_exit_code(0);
     let _ = retry_until_success(machines, "status grove");
     assert_eq!(count_orders(machines), MESSAGES);
+
+    // Its only replica may be on the node that the next step removes.
+    with_client(machines, 1, |client| {
+        client.run(|jetstream| async move { jetstream.delete_stream("ORDERS").await.unwrap() });
+    });
 }
 
 fn forced_shrink_removes_a_node_whose_machine_is_up_but_whose_agent_is_stopped(

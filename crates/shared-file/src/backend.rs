@@ -250,7 +250,7 @@ pub enum RegistryBackendErrorKind {
     Changed,
     /// The storage server's response was lost, so the operation may or may not have taken effect.
     Ambiguous,
-    /// The file exceeds the file size limit. `source` has the details.
+    /// The file exceeds the size limit. `source` has the details.
     TooLarge,
     /// The path is a directory, link, pipe or other non-regular file. `source` has the details.
     NotRegularFile,

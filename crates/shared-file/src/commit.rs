@@ -1,4 +1,4 @@
-//! Commits a file. These last steps of an update are the only ones that write the files that readers use.
+//! Commits a shared file. These last steps of an update are the only ones that write the files that readers use.
 
 use crate::backend::{
     BackendResult, FileReplacePrecondition, RegistryBackendErrorKind, ReplaceFileRequest, ignore_not_found,
@@ -17,8 +17,8 @@ pub(super) enum CommitOutcome {
 
 /// Replaces a shared file and its last good copy, and reads it back (update steps 4 and 5).
 ///
-/// A holder that dies while replacing a file may leave that file missing, so the valid one of the file and its last
-/// good copy is replaced last. When restoring from the copy (`is_restore`), the file is therefore written first.
+/// A holder that dies while replacing a file may leave that file missing, so whichever of the shared file and its
+/// last good copy is valid is replaced last. A restore from the copy (`is_restore`) therefore writes the shared file first.
 pub(super) fn commit_file(
     cx: &RegistryUpdateContext<'_>,
     lease: &HeldRegistryWriteLease<'_>,
@@ -32,18 +32,16 @@ pub(super) fn commit_file(
     }
 
     let staged_copy = lease.staged_copy_path();
-    let staged_document = lease.staged_file_path();
+    let staged_file = lease.staged_file_path();
     // Stage both files before publishing either, so that a full disk is detected before anything is replaced.
-    for staged in [&staged_copy, &staged_document] {
+    for staged in [&staged_copy, &staged_file] {
         if ignore_not_found(cx.backend.stage(staged, bytes))?.is_none() {
             return Ok(CommitOutcome::LeaseLost);
         }
     }
 
-    let mut order = [
-        (&staged_copy, &files.last_good, &FileReplacePrecondition::Any),
-        (&staged_document, &files.file, base),
-    ];
+    let mut order =
+        [(&staged_copy, &files.last_good, &FileReplacePrecondition::Any), (&staged_file, &files.file, base)];
     if is_restore {
         order.reverse();
     }

@@ -8,7 +8,7 @@ use crate::backend::MAX_SHARED_FILE_BYTES;
 /// represent a value whose two or three bytes take a hundred times as much memory once parsed.
 const MAX_JSON_VALUES: usize = 50_000;
 
-/// A human-readable description of why a file is not a valid file. It names only keys and positions, because values
+/// A human-readable description of why a file's content is invalid. It names only keys and positions, because values
 /// may be secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -98,16 +98,16 @@ pub trait SharedFile: Clone {
     /// file lacks the change.
     const TRIES_CHANGE_BEFORE_INTENT: bool = true;
 
-    /// Parses the file from a file's bytes.
+    /// Parses the file's content.
     ///
     /// # Errors
-    /// Returns [`CorruptFileError`] if the bytes are not a valid file.
+    /// Returns [`CorruptFileError`] if the content is invalid.
     fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError>;
 
-    /// Returns the complete file content of the shared file.
+    /// Returns the complete text to write to the file.
     fn render(&self) -> String;
 
-    /// Returns the empty shared file that represents a missing file.
+    /// Returns the empty value that stands for a missing file.
     fn empty() -> Self;
 
     /// Returns the shared file with its revision advanced past that of `previous`, which it replaces. Revisions

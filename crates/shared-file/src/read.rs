@@ -1,4 +1,4 @@
-//! Reads a file without taking the lease. Nothing here writes.
+//! Reads a shared file without taking the lease. Nothing here writes.
 
 use forest_basics::reason::Reason;
 

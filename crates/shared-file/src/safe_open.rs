@@ -28,7 +28,7 @@ pub enum FileReadRefusalReason {
     /// The path is not a regular file. The value describes its type.
     #[error("expected a regular file, found {0}")]
     NotRegular(&'static str),
-    /// The file is larger than any valid file. The value is its size in bytes.
+    /// The file is too large to be valid. The value is its size in bytes.
     #[error("{0} bytes exceed the limit of {MAX_SHARED_FILE_BYTES}")]
     TooLarge(u64),
 }

@@ -4,10 +4,10 @@
 //! listed again, and only then deleted. If another client moved a lease there in the meantime, it is moved back. A
 //! client's own lease is moved away with its owner file inside, so the lease never appears free in between.
 //!
-//! **Publishing.** A MOVE onto a file deletes that file first, so readers would briefly find none. The document is
+//! **Publishing.** A MOVE onto a file deletes that file first, so readers would briefly find none. The shared file is
 //! written with PUT instead, which servers implement with a temporary file and a rename. The lease cannot fence a PUT.
 //! `If-Match` is the second line of defence, but only a partial one, because servers check it first and write
-//! afterwards. The last good copy, which is not read while the document is intact, is moved out of the lease directory
+//! afterwards. The last good copy, which is not read while the shared file is intact, is moved out of the lease directory
 //! and is thus fenced as on a file system. That move is also the last check of the lease before the PUT.
 //!
 //! **Weak ETags.** A weak ETag, which Apache returns for a file changed within the last two seconds, never matches.

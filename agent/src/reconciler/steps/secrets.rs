@@ -268,8 +268,8 @@ impl SecretsStore {
         let mut updates = vec![ObservedStateUpdate::Tampering(tampering)];
         if view.record.record().is_some() {
             let read_at = if view.problem.is_none() { Some(Instant::now()) } else { None };
-            let parsed = ObservedClusterRecord { record: view.record.clone(), read_at };
-            updates.push(ObservedStateUpdate::ClusterRecord(Box::new(parsed)));
+            let observed_record = ObservedClusterRecord { record: view.record.clone(), read_at };
+            updates.push(ObservedStateUpdate::ClusterRecord(Box::new(observed_record)));
         }
 
         Ok(ReconcileStepCheckOutcome::new(status, updates).with_persist(move || {

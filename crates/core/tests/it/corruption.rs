@@ -145,7 +145,7 @@ fn registry_file_with_an_unknown_format_version_is_neither_read_nor_replaced() {
         (br#"{"format_version": null, "nodes": {}}"#, VALID_REGISTRY.as_bytes()),
         (br#"{"format_version": {"major": 2}, "nodes": {}}"#, VALID_REGISTRY.as_bytes()),
         (br#"{"format_version": 2, "format_version": 1, "nodes": {}}"#, VALID_REGISTRY.as_bytes()),
-        // The document is damaged, and only its last good copy declares the format.
+        // The registry is damaged, and only its last good copy declares the format.
         (&b"{"[..], invalid_in_format_1),
     ];
     for (document, copy) in cases {
@@ -195,7 +195,7 @@ fn oversized_registry_file_is_moved_aside_and_restored_from_its_last_good_copy()
     assert_eq!(fixture.leftovers(), copies);
 }
 
-/// A document above the read limit must not be written, or neither the document nor its last good copy could be read
+/// A registry above the read limit must not be written, or neither the registry nor its last good copy could be read
 /// again.
 #[test]
 fn registry_update_is_refused_if_the_result_would_exceed_the_read_size_limit() {

@@ -142,7 +142,7 @@ fn shared_json_file_in_a_subdirectory_is_updated_and_restored_like_the_registry_
     fixture.write_file("secrets/grove.json", b"");
     let copy = match set().unwrap() {
         FileUpdateOutcome::Committed { restored } => restored.unwrap().quarantined.unwrap(),
-        FileUpdateOutcome::Unchanged => panic!("the document must be restored"),
+        FileUpdateOutcome::Unchanged => panic!("the registry must be restored"),
     };
     assert!(copy.starts_with("secrets/grove.json.corrupt-20"), "{copy}");
     assert_eq!(fixture.leftovers(), ["secrets"]);

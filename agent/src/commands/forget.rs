@@ -39,7 +39,7 @@ use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
-use crate::reconciler::steps::{NodeRegistrar, SecretsStore};
+use crate::reconciler::steps::{ClusterRecordStore, NodeRegistrar};
 use crate::servers::engine::EngineProperties;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
@@ -92,7 +92,7 @@ pub(super) fn perform(
     // The request of a killed morpheus keeps running. Two removals would each claim some streams and wait for the rest.
     let _lock = block_on(super::upgrade::acquire_upgrade_lock(settings, REMOVAL_TIMEOUT))??;
     let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
-    let cluster_records = SecretsStore::new(registrar.clone());
+    let cluster_records = ClusterRecordStore::new(registrar.clone());
     let names = request.nodes.iter().map(ToString::to_string).collect();
     let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, names, request, dry_run };
     block_on(command.run())?
@@ -101,7 +101,7 @@ pub(super) fn perform(
 struct ForgetDeadNodeCommand<'a> {
     settings: &'a Arc<AgentSettings>,
     registrar: NodeRegistrar,
-    cluster_records: SecretsStore,
+    cluster_records: ClusterRecordStore,
     /// The names of the dead nodes.
     names: Vec<String>,
     request: &'a Forget,
@@ -262,8 +262,8 @@ impl ForgetDeadNodeCommand<'_> {
         for name in dead.into_iter().chain(leaving.witness).map(|witness| witness.name) {
             stray_voters::remove(self.settings, std::slice::from_ref(&name)).await?;
             self.cluster_records
-                .update(dir, move |secrets| {
-                    secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
+                .update(dir, move |file| {
+                    file.unassign_witness(&name).or_else(|| file.clear_leaving_witness(&name))
                 })
                 .await?;
         }
@@ -376,8 +376,8 @@ impl ForgetDeadNodeCommand<'_> {
         dir: &OpenedShare,
     ) -> Result<(Registry, SharedClusterRecord), AgentCliCommandError> {
         let registry = self.registrar.read_verified(dir).await?;
-        let secrets = self.cluster_records.read_current(dir).await?;
-        let record = secrets.record().cloned().ok_or_else(|| {
+        let file = self.cluster_records.read_current(dir).await?;
+        let record = file.record().cloned().ok_or_else(|| {
             Fault::new(
                 Reason::SecretsMissing,
                 format!("forest {} has not been bootstrapped", self.settings.forest),
@@ -462,14 +462,14 @@ impl ForgetDeadNodeCommand<'_> {
         let dead = node.clone();
         let takes_over = self.takes_over_departure();
         self.cluster_records
-            .update(dir, move |secrets| {
+            .update(dir, move |file| {
                 let now = Timestamp::now();
-                secrets.mark_dead(&dead, now).or_else(|| {
+                file.mark_dead(&dead, now).or_else(|| {
                     if !takes_over {
                         return None;
                     }
-                    let leaving = secrets.record()?.leaving.as_ref()?;
-                    secrets.cancel_leave(&leaving.node.parse().ok()?)?.mark_dead(&dead, now)
+                    let leaving = file.record()?.leaving.as_ref()?;
+                    file.cancel_leave(&leaving.node.parse().ok()?)?.mark_dead(&dead, now)
                 })
             })
             .await?;

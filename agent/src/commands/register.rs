@@ -16,7 +16,7 @@ use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::reconciler::steps::{
-    self, AddressChoice, NodeAddressSelectionStep, NodeRegistrar, RegistryCache, SecretsStore,
+    self, AddressChoice, ClusterRecordStore, NodeAddressSelectionStep, NodeRegistrar, RegistryCache,
     SignedDocumentStore,
 };
 
@@ -89,7 +89,7 @@ async fn register(
     );
     // Bootstrap the cluster record before the first entry is written, because any node that sees an entry relies on
     // that record.
-    let cluster_records = SecretsStore::new(registrar.clone());
+    let cluster_records = ClusterRecordStore::new(registrar.clone());
     if !cluster_records.read_current(&dir).await.is_ok_and(|current| current.record().is_some()) {
         cluster_records.ensure_bootstrapped(&dir).await?;
     }

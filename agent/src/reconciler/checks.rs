@@ -230,7 +230,7 @@ fn hang_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 /// Returns the fault of a reconcile step that is drifted or pending.
 fn step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) -> Option<Fault> {
     match &inputs.machine.record(step)?.state {
-        ReconcileStepState::Drifted(fault) | ReconcileStepState::Pending(fault) => Some(fault.clone()),
+        ReconcileStepState::Stalled(fault) | ReconcileStepState::Pending(fault) => Some(fault.clone()),
         _ => None,
     }
 }
@@ -244,7 +244,7 @@ fn is_pending_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> bool {
 /// Returns the fault of a reconcile step that the agent cannot fix right now. Pending steps are excluded.
 fn failed_step_fault(inputs: &HealthCheckInputs<'_>, step: ReconcileStepName) -> Option<Fault> {
     match &inputs.machine.record(step)?.state {
-        ReconcileStepState::Drifted(fault) => Some(fault.clone()),
+        ReconcileStepState::Stalled(fault) => Some(fault.clone()),
         _ => None,
     }
 }
@@ -571,7 +571,7 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         ReconcileStepState::Pending(fault) => {
             HealthCheckResult::warn(fault, observed_value, at).in_progress()
         }
-        ReconcileStepState::Drifted(fault) => {
+        ReconcileStepState::Stalled(fault) => {
             HealthCheckResult::warn(&underlying_fault(inputs, fault), observed_value, at)
         }
         ReconcileStepState::Blocked(blocker) => match blocking_step_fault(inputs, *blocker) {
@@ -650,7 +650,7 @@ fn check_from_step(
         ReconcileStepState::Unknown | ReconcileStepState::Blocked(_) => HealthCheckResult::starting(),
         ReconcileStepState::InSync(detail) => HealthCheckResult::pass(value, detail.clone(), at),
         ReconcileStepState::Pending(fault) => HealthCheckResult::warn(fault, value, at).in_progress(),
-        ReconcileStepState::Drifted(fault) => HealthCheckResult::warn(fault, value, at),
+        ReconcileStepState::Stalled(fault) => HealthCheckResult::warn(fault, value, at),
     }
 }
 

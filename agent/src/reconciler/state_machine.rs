@@ -63,9 +63,8 @@ pub enum ReconcileStepState {
     /// The reconcile step has drifted from its desired state and is about to be applied. The fault describes the
     /// difference.
     Pending(Fault),
-    /// The reconcile step has drifted from its desired state and cannot be fixed right now. The fault describes what
-    /// failed.
-    Drifted(Fault),
+    /// The check or the apply has failed, or the step waits for something that an apply cannot bring about.
+    Stalled(Fault),
     /// The reconcile step was not checked, because it depends on the named step, which is not in sync.
     Blocked(ReconcileStepName),
 }
@@ -83,7 +82,8 @@ pub struct TrackedReconcileStep {
     /// Whether the reconcile step's current fault comes from a failed apply. Such a fault is more informative than a
     /// check's, so a check that finds drift does not replace it.
     apply_failed: bool,
-    failures: u32,
+    /// The number of applies, successful or not, since the step last made progress.
+    attempts: u32,
     /// Distinct drift messages and apply results since the reconcile step was last in sync.
     stages: Vec<String>,
     retry_at: Option<Instant>,
@@ -92,11 +92,11 @@ pub struct TrackedReconcileStep {
 impl TrackedReconcileStep {
     /// Returns whether the step has drifted and its apply has neither failed nor been repeated.
     pub fn is_converging(&self) -> bool {
-        matches!(self.state, ReconcileStepState::Pending(_)) && self.failures <= 1
+        matches!(self.state, ReconcileStepState::Pending(_)) && self.attempts <= 1
     }
 
     fn reset_backoff(&mut self) {
-        self.failures = 0;
+        self.attempts = 0;
         self.retry_at = None;
     }
 
@@ -233,7 +233,7 @@ impl ReconcileStateMachine {
                 }
             }
             Err(fault) => {
-                record.state = ReconcileStepState::Drifted(fault);
+                record.state = ReconcileStepState::Stalled(fault);
                 record.apply_failed = false;
             }
         }
@@ -266,20 +266,20 @@ impl ReconcileStateMachine {
                 // without effect cannot loop without delay.
                 record.apply_failed = false;
                 record.record_stage(&outcome);
-                record.failures = record.failures.saturating_add(1);
+                record.attempts = record.attempts.saturating_add(1);
                 record.retry_at =
-                    Some(now + if record.failures > 3 { initial_retry_delay } else { Duration::ZERO });
+                    Some(now + if record.attempts > 3 { initial_retry_delay } else { Duration::ZERO });
             }
             Err(fault) => {
                 let reason = fault.reason;
-                record.state = ReconcileStepState::Drifted(fault);
+                record.state = ReconcileStepState::Stalled(fault);
                 record.apply_failed = true;
                 record.checked_at = Some(now);
-                record.failures = record.failures.saturating_add(1);
+                record.attempts = record.attempts.saturating_add(1);
                 let delay = match reason {
                     // A Storage Box bans an address after repeated failed logins.
-                    Reason::ShareWrongPassword => login_retry_delay(record.failures),
-                    _ => retry_delay(initial_retry_delay, record.failures, jitter),
+                    Reason::ShareWrongPassword => login_retry_delay(record.attempts),
+                    _ => retry_delay(initial_retry_delay, record.attempts, jitter),
                 };
                 record.retry_at = Some(now + delay);
                 return Vec::new();
@@ -458,15 +458,15 @@ mod tests {
         assert_eq!(run_pass(&mut machine, start + Duration::from_secs(4), check), []);
         assert_eq!(
             machine.record(ReconcileStepName::Share).unwrap().state,
-            ReconcileStepState::Drifted(fault())
+            ReconcileStepState::Stalled(fault())
         );
         // The fault stays while the retry runs, and is cleared only when it finishes.
         assert_eq!(run_pass(&mut machine, start + Duration::from_secs(5), check), [ReconcileStepName::Share]);
         let step_state =
             |machine: &ReconcileStateMachine| machine.record(ReconcileStepName::Share).unwrap().state.clone();
-        assert_eq!(step_state(&machine), ReconcileStepState::Drifted(fault()));
+        assert_eq!(step_state(&machine), ReconcileStepState::Stalled(fault()));
         assert_eq!(run_pass(&mut machine, start + Duration::from_secs(6), check), []);
-        assert_eq!(step_state(&machine), ReconcileStepState::Drifted(fault()));
+        assert_eq!(step_state(&machine), ReconcileStepState::Stalled(fault()));
         machine.handle_event(
             ReconcileEvent::Applied(ReconcileStepName::Share, Ok(String::new())),
             start + Duration::from_secs(7),

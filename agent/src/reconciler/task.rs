@@ -43,7 +43,7 @@ const LOCKOUT_STEPS: [ReconcileStepName; 2] = [ReconcileStepName::Certificates, 
 pub struct ReconcilerInbox {
     /// Probe results from the prober.
     pub probe_results: mpsc::Receiver<ProberReport>,
-    /// Notifications of writes to the registry or the secrets.
+    /// Notifications of writes to the registry or the cluster record.
     pub registry_changes: RegistryChangeReceiver,
     /// Desired states of the child processes, sent by the reconcile steps.
     pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,

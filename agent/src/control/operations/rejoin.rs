@@ -21,7 +21,7 @@ use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::membership::removal_marker::RemovalMarker;
 use crate::membership::store_identity::NodeStoreIdentityChecker;
-use crate::reconciler::steps::{SecretsStore, SignedDocumentStore};
+use crate::reconciler::steps::{ClusterRecordStore, SignedDocumentStore};
 
 /// Overall timeout of `rejoin`. It allows for the engine's lame duck period and for the few seconds between the agent's
 /// registry reads.
@@ -110,7 +110,7 @@ impl ControlOperation {
     }
 
     async fn is_removal_in_progress(&self, dir: &OpenedShare) -> Result<bool, Fault> {
-        match SecretsStore::new(self.daemon.registrar.clone()).read_current(dir).await {
+        match ClusterRecordStore::new(self.daemon.registrar.clone()).read_current(dir).await {
             Ok(secrets) => {
                 let leaving = secrets.record().and_then(|record| record.leaving.as_ref());
                 Ok(leaving.is_some_and(|leaving| leaving.node == self.daemon.settings.node.as_str()))

@@ -14,7 +14,7 @@ use self::desired::DesiredEngine;
 use self::store_options::RunningEngineStore;
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
-use super::secrets::SecretsStore;
+use super::secrets::ClusterRecordStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::config::AgentSettings;
 use crate::membership::join_marker::JoinMarkerFile;
@@ -51,7 +51,7 @@ pub struct EngineReconcileStep {
     /// The binary of the standby server, if the engine has one.
     standby_binary: Option<AuxiliaryServerBinary>,
     embedded_version: EmbeddedNatsVersionResolver,
-    secrets_store: SecretsStore,
+    cluster_records: ClusterRecordStore,
     supervisor_tx: DesiredRunSender,
     downgrade_guard: StoreDowngradeGuard,
     versions: BinaryVersionCache,
@@ -81,7 +81,7 @@ impl EngineReconcileStep {
             settings: Arc::clone(&registrar.settings),
             standby_binary,
             embedded_version: EmbeddedNatsVersionResolver::new(&registrar.settings, versions),
-            secrets_store: SecretsStore::new(registrar.clone()),
+            cluster_records: ClusterRecordStore::new(registrar.clone()),
             supervisor_tx: supervisor_tx.clone(),
             downgrade_guard: StoreDowngradeGuard::for_engine(&registrar.settings, versions),
             versions: versions.clone(),
@@ -143,7 +143,7 @@ impl ReconcileStep for EngineReconcileStep {
     }
 
     async fn check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
-        let id_conflict = self.secrets_store.id_conflict(&observed).await;
+        let id_conflict = self.cluster_records.id_conflict(&observed).await;
         let step = self.clone();
         let observed_copy = observed.clone();
         let store = RunningEngineStore::observe(&self.settings, &observed);

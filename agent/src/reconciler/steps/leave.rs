@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
-use super::secrets::SecretsStore;
+use super::secrets::ClusterRecordStore;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::host::opened_share::OpenedShare;
@@ -45,7 +45,7 @@ const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct NodeLeaveReconcileStep {
     settings: Arc<AgentSettings>,
     registrar: NodeRegistrar,
-    secrets_store: SecretsStore,
+    cluster_records: ClusterRecordStore,
     request_file: LeaveRequestFile,
     client: Arc<Mutex<CachedNatsClient>>,
     remover: PeerRemover,
@@ -79,7 +79,7 @@ impl NodeLeaveReconcileStep {
         Self {
             settings: Arc::clone(&registrar.settings),
             registrar: registrar.clone(),
-            secrets_store: SecretsStore::new(registrar.clone()),
+            cluster_records: ClusterRecordStore::new(registrar.clone()),
             request_file: LeaveRequestFile::new(&registrar.settings),
             client: Arc::default(),
             remover: PeerRemover::default(),
@@ -181,18 +181,18 @@ impl NodeLeaveReconcileStep {
         }
     }
 
-    async fn update_secrets(
+    async fn update_cluster_record(
         &self,
         share: &ObservedShare,
         change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
     ) -> Result<(), Fault> {
-        self.secrets_store.update(share_dir(share)?, change).await.map(drop)
+        self.cluster_records.update(share_dir(share)?, change).await.map(drop)
     }
 
     /// Records that this node's departure has reached `stage`.
     async fn advance_to(&self, stage: NodeLeaveStage, share: &ObservedShare) -> Result<(), Fault> {
         let node = self.settings.node.clone();
-        self.update_secrets(share, move |secrets| secrets.advance_leave(&node, stage)).await
+        self.update_cluster_record(share, move |file| file.advance_leave(&node, stage)).await
     }
 
     async fn refuse(
@@ -219,7 +219,7 @@ impl NodeLeaveReconcileStep {
             (NodeLeaveStatus::Refused, Some(reason.into()), message.clone());
         if record.leaving.is_some() {
             let node = self.settings.node.clone();
-            self.update_secrets(share, move |secrets| secrets.cancel_leave(&node)).await?;
+            self.update_cluster_record(share, move |file| file.cancel_leave(&node)).await?;
         }
         self.save_request(request).await?;
         Ok(format!("refused to leave the forest: {message}"))
@@ -244,7 +244,7 @@ impl NodeLeaveReconcileStep {
         let summary = match progress {
             StreamEvacuationProgress::Pending(cause) => return Ok(cause),
             StreamEvacuationProgress::Failed { message, lost } if !request.force => {
-                self.update_secrets(&observed.share, move |secrets| secrets.cancel_leave(&node)).await?;
+                self.update_cluster_record(&observed.share, move |file| file.cancel_leave(&node)).await?;
                 request.state = NodeLeaveStatus::Refused;
                 request.message = message.clone();
                 request.reason = Some(Reason::LeaveStreams.into());
@@ -371,8 +371,8 @@ impl ReconcileStep for NodeLeaveReconcileStep {
             }
             NodeLeaveAction::Begin => {
                 self.evacuator.lock().await.reset();
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.begin_leave(&node, Timestamp::now())
+                self.update_cluster_record(&observed.share, move |file| {
+                    file.begin_leave(&node, Timestamp::now())
                 })
                 .await?;
                 Ok("recorded that this node is leaving".to_owned())
@@ -415,7 +415,8 @@ impl ReconcileStep for NodeLeaveReconcileStep {
             }
             NodeLeaveAction::ClearLeave(departed) => {
                 let id = parse_node_id(&departed)?;
-                self.update_secrets(&observed.share, move |secrets| secrets.finish_leave(&id, &node)).await?;
+                self.update_cluster_record(&observed.share, move |file| file.finish_leave(&id, &node))
+                    .await?;
                 Ok(format!("{departed} has left the forest"))
             }
         }

@@ -66,7 +66,7 @@ pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
 pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
 pub use registry_cache::RegistryCache;
-pub use secrets::SecretsStore;
+pub use secrets::ClusterRecordStore;
 pub use server_binary::AuxiliaryServerBinary;
 pub use step::{
     ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome,
@@ -143,7 +143,7 @@ pub fn build_steps(
         (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
         (ReconcileStepName::Binaries, Arc::new(binaries)),
         (ReconcileStepName::Document, Arc::new(SignedDocumentStore::new(registrar.clone()))),
-        (ReconcileStepName::Secrets, Arc::new(SecretsStore::new(registrar.clone()))),
+        (ReconcileStepName::Secrets, Arc::new(ClusterRecordStore::new(registrar.clone()))),
         (
             ReconcileStepName::Registry,
             Arc::new(RegistryEntryReconcileStep { registrar: registrar.clone(), cache: registry_cache }),

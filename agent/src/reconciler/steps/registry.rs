@@ -391,8 +391,7 @@ fn is_forest_directory(
     timeouts: &RegistryTimeouts,
 ) -> bool {
     let files = cluster_record::file_paths(&settings.forest);
-    let bootstrap_id =
-        |secrets: &ClusterRecordFile| secrets.record().map(|record| record.bootstrap_id.clone());
+    let bootstrap_id = |file: &ClusterRecordFile| file.record().map(|record| record.bootstrap_id.clone());
     let shared = forest_shared_file::read::<ClusterRecordFile>(backend, &SystemClock, timeouts, &files);
     let shared = shared.ok().and_then(|parsed| bootstrap_id(&parsed.value));
     shared.is_some() && shared == read_cached_record(&settings.state_dir).as_ref().and_then(bootstrap_id)

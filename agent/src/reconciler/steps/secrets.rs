@@ -34,7 +34,7 @@ use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 
 /// One node's access to the cluster record, on the share and in the local cache.
 #[derive(Debug, Clone)]
-pub struct SecretsStore {
+pub struct ClusterRecordStore {
     pub(super) registrar: NodeRegistrar,
 }
 
@@ -46,7 +46,7 @@ struct ClusterRecordRead {
     error: Option<FileReadError>,
 }
 
-impl SecretsStore {
+impl ClusterRecordStore {
     pub fn new(registrar: NodeRegistrar) -> Self {
         Self { registrar }
     }
@@ -294,7 +294,7 @@ fn share_dir(share: &ObservedShare) -> Result<&OpenedShare, Fault> {
         .ok_or_else(|| Fault::new(Reason::SecretsMissing, "the share directory is not available"))
 }
 
-impl ReconcileStep for SecretsStore {
+impl ReconcileStep for ClusterRecordStore {
     type Inputs = ObservedShare;
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {

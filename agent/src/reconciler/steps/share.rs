@@ -26,7 +26,7 @@ const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reconcile step that makes the registry's directory available, on a mounted share or on the local disk.
 #[derive(Clone)]
-pub enum RegistryDirReconcileStep {
+pub enum ShareReconcileStep {
     /// The registry's directory is on a share that the agent mounts.
     Mounted {
         share: Arc<ShareMountStep>,
@@ -77,24 +77,24 @@ impl NodeRegistrar {
 
     /// Returns the step that makes the registry's directory available. With `helper_socket`, the mount helper mounts
     /// the share instead of this process.
-    pub(super) fn dir_step(&self, helper_socket: Option<&Path>) -> RegistryDirReconcileStep {
+    pub(super) fn dir_step(&self, helper_socket: Option<&Path>) -> ShareReconcileStep {
         let io_worker = Arc::clone(&self.read_worker);
         if self.settings.has_built_in_share {
-            return RegistryDirReconcileStep::BuiltIn { share: self.built_in_share.clone(), io_worker };
+            return ShareReconcileStep::BuiltIn { share: self.built_in_share.clone(), io_worker };
         }
         let dir = self.settings.registry.parent().unwrap_or(Path::new("/"));
         match &self.settings.share {
-            Some(share) => RegistryDirReconcileStep::Mounted {
+            Some(share) => ShareReconcileStep::Mounted {
                 share: Arc::new(ShareMountStep::new(share.clone())),
                 relative_dir: dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned(),
                 helper_socket: helper_socket.map(Path::to_owned),
             },
-            None => RegistryDirReconcileStep::Local { path: dir.to_owned(), io_worker },
+            None => ShareReconcileStep::Local { path: dir.to_owned(), io_worker },
         }
     }
 }
 
-impl ReconcileStep for RegistryDirReconcileStep {
+impl ReconcileStep for ShareReconcileStep {
     type Inputs = Option<Arc<OpenedShare>>;
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {

@@ -19,7 +19,7 @@ use self::decide::{
 };
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
-use super::secrets::SecretsStore;
+use super::secrets::ClusterRecordStore;
 use super::server_binary::AuxiliaryServerBinary;
 use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
@@ -56,7 +56,7 @@ const REMOVAL_CAUSE: &str = "the node was removed from the forest";
 pub struct QuorumWitnessReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
-    secrets_store: SecretsStore,
+    cluster_records: ClusterRecordStore,
     control: AuxiliaryServerControl,
     admin_server: TempSystemAccountServerLauncher,
     versions: BinaryVersionCache,
@@ -84,7 +84,7 @@ impl QuorumWitnessReconcileStep {
         streams: Option<StreamInventoryGatherer>,
     ) -> Self {
         let settings = Arc::clone(&registrar.settings);
-        let secrets_store = SecretsStore::new(registrar.clone());
+        let cluster_records = ClusterRecordStore::new(registrar.clone());
         let client = Arc::default();
         let remover = PeerRemover::default();
         let admin_server = TempSystemAccountServerLauncher::new(
@@ -94,7 +94,7 @@ impl QuorumWitnessReconcileStep {
         );
         let control = AuxiliaryServerControl::new(ChildProcessName::Witness, supervisor_tx.clone());
         let versions = versions.clone();
-        Self { settings, binary, secrets_store, control, admin_server, versions, client, remover, streams }
+        Self { settings, binary, cluster_records, control, admin_server, versions, client, remover, streams }
     }
 
     /// Compares the witness's actual state with its desired state. Blocks, but writes nothing.
@@ -256,7 +256,7 @@ impl QuorumWitnessReconcileStep {
         witness_replicas::move_off_witness(gatherer, &replicas_to_move(observed), name, nodes).await
     }
 
-    async fn update_secrets(
+    async fn update_cluster_record(
         &self,
         share: &ObservedShare,
         change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
@@ -264,7 +264,7 @@ impl QuorumWitnessReconcileStep {
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
         };
-        self.secrets_store.update(dir, change).await.map(drop)
+        self.cluster_records.update(dir, change).await.map(drop)
     }
 }
 
@@ -302,7 +302,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
     }
 
     async fn check(self, observed: ObservedClusterMember) -> ReconcileStepCheckOutcome {
-        if let Some(fault) = self.secrets_store.id_conflict(&observed).await {
+        if let Some(fault) = self.cluster_records.id_conflict(&observed).await {
             // A cloned machine must not run the witness either.
             let is_stopped = !observed.witness.active || self.control.is_stop_requested();
             return if is_stopped { Err(fault) } else { Ok(ReconcileStepSyncStatus::Drifted(fault)) }.into();
@@ -312,7 +312,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
 
     async fn apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
         if observed.share.removed_at.is_none()
-            && let Some(fault) = self.secrets_store.id_conflict(&observed).await
+            && let Some(fault) = self.cluster_records.id_conflict(&observed).await
         {
             self.request_stop(&fault.message);
             return Err(fault);
@@ -349,25 +349,25 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
             }
             QuorumWitnessAction::MoveReplicas(name) => self.move_replicas_off_witness(&observed, &name).await,
             QuorumWitnessAction::AssignToSelf => {
-                self.update_secrets(&observed.share, move |secrets| secrets.assign_witness(&node)).await?;
+                self.update_cluster_record(&observed.share, move |file| file.assign_witness(&node)).await?;
                 Ok("assigned the witness to this node".to_owned())
             }
             QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer) => {
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())
+                self.update_cluster_record(&observed.share, move |file| {
+                    file.fall_back_to_witness(&node, bootstrap_peer.as_deref())
                 })
                 .await?;
                 Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
             }
             QuorumWitnessAction::Retire(name) => {
                 let summary = format!("marked witness {name} as retiring");
-                self.update_secrets(&observed.share, move |secrets| secrets.retire_witness(&name)).await?;
+                self.update_cluster_record(&observed.share, move |file| file.retire_witness(&name)).await?;
                 Ok(summary)
             }
             QuorumWitnessAction::Unassign(name) => {
                 let summary = format!("removed the assignment of witness {name}");
-                self.update_secrets(&observed.share, move |secrets| {
-                    secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
+                self.update_cluster_record(&observed.share, move |file| {
+                    file.unassign_witness(&name).or_else(|| file.clear_leaving_witness(&name))
                 })
                 .await?;
                 Ok(summary)

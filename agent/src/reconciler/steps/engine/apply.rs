@@ -29,7 +29,7 @@ use crate::servers::reload::ServerReloader;
 
 impl EngineReconcileStep {
     pub(super) async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
-        let id_conflict = self.secrets_store.id_conflict(&observed).await;
+        let id_conflict = self.cluster_records.id_conflict(&observed).await;
         if id_conflict.is_none()
             && let Some(standby_binary) = &self.standby_binary
         {
@@ -68,10 +68,10 @@ impl EngineReconcileStep {
             }
             DesiredEngine::AcquireJoinSlot(stale_slots, expected_voters) => {
                 let node = self.settings.node.clone();
-                let take_slot = move |secrets: &ClusterRecordFile| {
-                    secrets.acquire_join_slot(&node, expected_voters, &stale_slots)
+                let take_slot = move |file: &ClusterRecordFile| {
+                    file.acquire_join_slot(&node, expected_voters, &stale_slots)
                 };
-                let holder = if self.update_secrets(&observed.share, take_slot).await? {
+                let holder = if self.update_cluster_record(&observed.share, take_slot).await? {
                     "this node"
                 } else {
                     "another node"
@@ -81,7 +81,7 @@ impl EngineReconcileStep {
             DesiredEngine::BecomeBootstrapPeer => {
                 let node = self.settings.node.clone();
                 let is_bootstrap_peer = self
-                    .update_secrets(&observed.share, move |secrets| secrets.set_bootstrap_peer(&node))
+                    .update_cluster_record(&observed.share, move |file| file.set_bootstrap_peer(&node))
                     .await?;
                 let holder = if is_bootstrap_peer { "this node" } else { "another server" };
                 Ok(format!("{holder} bootstraps the meta group together with the first node"))
@@ -93,7 +93,7 @@ impl EngineReconcileStep {
                 let nodes = run.expired_grants.clone();
                 let summary = format!("withdrew the unused join slots of {}", nodes.join(", "));
                 self.configure_and_run(*run, action, &observed).await?;
-                self.update_secrets(&observed.share, move |secrets| secrets.withdraw_granted_slots(&nodes))
+                self.update_cluster_record(&observed.share, move |file| file.withdraw_granted_slots(&nodes))
                     .await?;
                 Ok(summary)
             }
@@ -114,8 +114,8 @@ impl EngineReconcileStep {
         let keeps_process =
             matches!(action, EngineProcessAction::KeepRunning | EngineProcessAction::Reload(..));
         let configure = self.configure_and_run(run, action, observed);
-        let release = self.update_secrets(&observed.share, move |secrets| {
-            complete_join(secrets, &node, &nodes, group.as_ref())
+        let release = self.update_cluster_record(&observed.share, move |file| {
+            complete_join(file, &node, &nodes, group.as_ref())
         });
         // The release never comes first, so that an unwritable share does not keep the engine from its peers. Other nodes
         // need not wait for a reload, but the slot also keeps them from restarting together with this one.
@@ -130,7 +130,7 @@ impl EngineReconcileStep {
     }
 
     /// Applies `change` to the cluster record. Returns whether anything was written.
-    pub(super) async fn update_secrets(
+    pub(super) async fn update_cluster_record(
         &self,
         share: &ObservedShare,
         change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
@@ -138,7 +138,7 @@ impl EngineReconcileStep {
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
         };
-        self.secrets_store.update(dir, change).await
+        self.cluster_records.update(dir, change).await
     }
 
     /// Validates and stages the engine's configuration, requests a run from the supervisor, and then performs `action`.

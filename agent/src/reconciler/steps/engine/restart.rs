@@ -189,9 +189,8 @@ impl EngineReconcileStep {
             {
                 restarts.gate.require_intact_peers().await?;
             }
-            let take_slot =
-                move |secrets: &ClusterRecordFile| secrets.acquire_join_slot(&node, None, &stale_slots);
-            if !self.update_secrets(&observed.share, take_slot).await? {
+            let take_slot = move |file: &ClusterRecordFile| file.acquire_join_slot(&node, None, &stale_slots);
+            if !self.update_cluster_record(&observed.share, take_slot).await? {
                 return Ok("engine restart postponed: another node is joining or restarting".to_owned());
             }
             holds_slot = true;
@@ -224,7 +223,7 @@ impl EngineReconcileStep {
                 );
             }
             let node = self.settings.node.clone();
-            self.update_secrets(&observed.share, move |secrets| secrets.release_join_slot(&node)).await?;
+            self.update_cluster_record(&observed.share, move |file| file.release_join_slot(&node)).await?;
         }
         Ok(format!("restarted the engine (pid {pid}) because its JetStream was not working"))
     }

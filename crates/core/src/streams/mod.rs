@@ -24,6 +24,7 @@ pub mod replica_count;
 mod restart;
 pub mod restore;
 pub mod sequence_gap;
+mod suspended_interest;
 pub mod suspended_limits;
 pub mod suspicion;
 mod table;

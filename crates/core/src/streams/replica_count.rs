@@ -14,7 +14,6 @@ use crate::nats::monitor::{ConsumerConfig, JetStreamMetadata, StreamConfig};
 
 const DESIRED_REPLICAS_KEY: &str = "forest.desired_replicas";
 const SCALED_TO_KEY: &str = "forest.scaled_to";
-const DESIRED_RETENTION_KEY: &str = "forest.desired_retention";
 
 /// The replica count in the configuration of a stream or a consumer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -73,27 +72,6 @@ impl ReplicaSetting {
 }
 
 impl StreamConfig {
-    /// Returns whether an agent has given this interest stream limits retention, and has yet to undo that.
-    #[must_use]
-    pub fn is_interest_suspended(&self) -> bool {
-        self.metadata.get(DESIRED_RETENTION_KEY).is_some()
-    }
-
-    /// Replaces interest retention with limits retention, and records that in the journal.
-    pub fn suspend_interest(&mut self) {
-        if self.has_interest_retention() {
-            self.metadata.set(DESIRED_RETENTION_KEY, self.retention.replace("limits".to_owned()));
-        }
-    }
-
-    /// Undoes [`Self::suspend_interest`].
-    pub fn resume_interest(&mut self) {
-        if self.is_interest_suspended() {
-            self.retention = Some("interest".to_owned());
-            self.metadata.set(DESIRED_RETENTION_KEY, None);
-        }
-    }
-
     /// Returns the replica count and its journal.
     #[must_use]
     pub fn replica_setting(&self) -> ReplicaSetting {

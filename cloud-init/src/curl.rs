@@ -22,10 +22,12 @@ pub(crate) fn render_config(inputs: &CloudInitInputs) -> Secret {
     let url = quote(&[inputs.agent.download.url.as_str()]);
     let share = &inputs.share;
     let login = quote(&[&share.username, ":", share.password.expose()]);
-    let user = if inputs.agent.uses_share_login { ["user = ", login.expose(), "\n"] } else { [""; 3] };
     let options = format!("output = {DOWNLOAD_PATH}\n{FIXED_OPTIONS}");
+
     let mut parts = vec!["url = ", url.expose(), "\n"];
-    parts.extend(user);
+    if inputs.agent.uses_share_login {
+        parts.extend(["user = ", login.expose(), "\n"]);
+    }
     parts.push(&options);
     parts.concat().into()
 }

@@ -20,11 +20,13 @@ impl CloudInitInputs {
             let Some(download) = download else { continue };
             reject_url_credentials(binary, &download.url)?;
         }
+
         let text = cloud_config::render(self)?;
-        match text.expose().chars().count() {
-            length if length > MAX_USER_DATA_CHARS => Err(CloudInitRenderError::TooLong(length)),
-            _ => Ok(text),
+        let length = text.expose().chars().count();
+        if length > MAX_USER_DATA_CHARS {
+            return Err(CloudInitRenderError::TooLong(length));
         }
+        Ok(text)
     }
 }
 

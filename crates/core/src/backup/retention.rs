@@ -62,8 +62,10 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         let ids = self.ids()?.into_iter().filter(|id| id <= newest);
         let backups = ids.filter_map(|id| self.existing(&id, &trust).ok());
         let backups: Vec<_> = backups.map(|backup| (backup.manifest.backup, backup.author)).collect();
+
         let mut expired = expired_backups(&backups, &document.instance, keep);
         expired.retain(|id| document.unfinished_restore().is_none_or(|restore| restore.backup != *id));
+
         if let Some((latest, _)) =
             backups.iter().find(|(backup, author)| *author == BackupAuthor::Member && !backup.filtered)
         {

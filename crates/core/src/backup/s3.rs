@@ -170,7 +170,7 @@ impl S3Storage {
     fn list_names(&self, path: &str, start: &str) -> io::Result<Vec<String>> {
         let dir = format!("{}/", self.key(path));
         let mut names = BTreeSet::new();
-        let mut first_keys = BTreeSet::new();
+        let mut seen_pages = BTreeSet::new();
         let mut page_token = None;
         loop {
             let prefix = format!("{dir}{start}");
@@ -178,11 +178,16 @@ impl S3Storage {
             let page =
                 self.call(path, async move |store, _| store.list_paginated(Some(&prefix), options).await)?;
             let keys: Vec<_> = page.result.objects.iter().map(|object| object.location.as_ref()).collect();
+
             // A partial list could hide a manifest, whose data would then be deleted.
-            if !first_keys.insert(keys.first().map_or(page.page_token.clone(), |key| Some((*key).to_owned())))
-            {
+            let page_id = match keys.first() {
+                Some(key) => Some((*key).to_owned()),
+                None => page.page_token.clone(),
+            };
+            if !seen_pages.insert(page_id) {
                 return Err(io::Error::other("the server repeats a page of the list"));
             }
+
             let entries = keys.iter().filter_map(|key| key.strip_prefix(&dir)?.split('/').next());
             names.extend(entries.map(str::to_owned));
             page_token = page.page_token;

@@ -229,16 +229,25 @@ enum Urgency {
 }
 
 fn urgency(state: &ForestState<'_>, problem: &Problem) -> Urgency {
-    match problem.subject {
-        ProblemSubject::Share if state.is_view_doubtful => Urgency::Share,
-        _ if state.share_outage().is_some_and(|reason| problem.has_reason(reason)) => Urgency::Share,
-        _ if problem.has_reason(Reason::QuorumLost) => Urgency::Quorum,
-        ProblemSubject::Node => Urgency::Node,
-        _ if problem.has_reason(Reason::DocumentForked) => Urgency::Fork,
-        _ if problem.has_reason(Reason::GateFailed) => Urgency::FailedGate,
-        ProblemSubject::Operation => Urgency::Operation,
-        _ if problem.is_of_workload() => Urgency::Workload,
-        _ => Urgency::Other,
+    let is_doubtful_share = problem.subject == ProblemSubject::Share && state.is_view_doubtful;
+    let is_share_outage = state.share_outage().is_some_and(|reason| problem.has_reason(reason));
+
+    if is_doubtful_share || is_share_outage {
+        Urgency::Share
+    } else if problem.has_reason(Reason::QuorumLost) {
+        Urgency::Quorum
+    } else if problem.subject == ProblemSubject::Node {
+        Urgency::Node
+    } else if problem.has_reason(Reason::DocumentForked) {
+        Urgency::Fork
+    } else if problem.has_reason(Reason::GateFailed) {
+        Urgency::FailedGate
+    } else if problem.subject == ProblemSubject::Operation {
+        Urgency::Operation
+    } else if problem.is_of_workload() {
+        Urgency::Workload
+    } else {
+        Urgency::Other
     }
 }
 

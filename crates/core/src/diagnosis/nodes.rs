@@ -41,16 +41,16 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
 
 fn node_problem(state: &ForestState<'_>, node: &NodeState<'_>) -> Problem {
     let is_down = state.is_down(node);
-    let (reason, message) = match node.observation {
-        _ if node.machine == MachineState::KeyLost => {
-            (Reason::NotAdmitted, "the machine has lost the key that the signed document lists")
-        }
-        NodeObservation::Unverified => {
-            (Reason::AgentUnreachable, node.error.as_deref().unwrap_or("the agent gives no verified report"))
-        }
-        _ if is_down => (Reason::AgentUnreachable, "the node is unreachable"),
-        _ => (Reason::AgentUnreachable, "the agent is unreachable, but the NATS server is still running"),
+    let (reason, message) = if node.machine == MachineState::KeyLost {
+        (Reason::NotAdmitted, "the machine has lost the key that the signed document lists")
+    } else if matches!(node.observation, NodeObservation::Unverified) {
+        (Reason::AgentUnreachable, node.error.as_deref().unwrap_or("the agent gives no verified report"))
+    } else if is_down {
+        (Reason::AgentUnreachable, "the node is unreachable")
+    } else {
+        (Reason::AgentUnreachable, "the agent is unreachable, but the NATS server is still running")
     };
+
     let effect = if is_down {
         describe_outage(state)
     } else {
@@ -78,7 +78,6 @@ fn node_problem(state: &ForestState<'_>, node: &NodeState<'_>) -> Problem {
 }
 
 fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
-    let liveness = state.liveness(node);
     let is_in_cloud = state.provider == Some(MachineProviderKind::Hetzner);
     // Only a cloud's API can start a machine that does not respond.
     let may_be_startable = !state.is_reported_silent(node.name) || is_in_cloud;
@@ -88,26 +87,43 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
         MachineState::Uninspected if may_be_startable => repair(state),
         MachineState::WithoutStore => recreate(state, node),
         MachineState::Unrepairable(error) => state.instruct(&sanitize::line(error)),
-        _ if liveness == NodeLiveness::Responding => state.read_logs(node.name),
-        _ if state.provider == Some(MachineProviderKind::Local) => {
-            let list = format!("pgrep -af forests/{}/{}/", state.forest, node.name);
-            repair(state).after(&format!("resume or kill the hanging processes that `{list}` lists"))
-        }
-        _ if !state.is_down(node) => state.instruct(&format!(
+        _ => remedy_from_liveness(state, node),
+    }
+}
+
+/// Returns the remedy for a node whose machine's state does not suggest one.
+fn remedy_from_liveness(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
+    let liveness = state.liveness(node);
+    if liveness == NodeLiveness::Responding {
+        return state.read_logs(node.name);
+    }
+    if state.provider == Some(MachineProviderKind::Local) {
+        let list = format!("pgrep -af forests/{}/{}/", state.forest, node.name);
+        return repair(state).after(&format!("resume or kill the hanging processes that `{list}` lists"));
+    }
+    if !state.is_down(node) {
+        return state.instruct(&format!(
             "check the network from {}; if the agent hangs, restart its machine",
             state.observer
-        )),
-        _ if liveness == NodeLiveness::Down && state.has_quorum() => give_up(state, node.name)
-            .only("power the machine on or restart it; only if it is permanently lost"),
-        _ if liveness == NodeLiveness::Unconfirmed && is_in_cloud => state.instruct(
+        ));
+    }
+
+    if liveness == NodeLiveness::Down && state.has_quorum() {
+        return give_up(state, node.name)
+            .only("power the machine on or restart it; only if it is permanently lost");
+    }
+    if liveness == NodeLiveness::Unconfirmed && state.provider == Some(MachineProviderKind::Hetzner) {
+        return state.instruct(
             "power the machines on; if they are running, test the network with `morpheus config check`",
-        ),
-        _ if state.nodes.iter().all(|node| matches!(node.observation, NodeObservation::Silent)) => state.instruct(
+        );
+    }
+    if state.nodes.iter().all(|node| matches!(node.observation, NodeObservation::Silent)) {
+        return state.instruct(
             "power the machine on or restart it, or restore its network; only if all machines are permanently lost, \
              follow \"Everything is lost\" in docs/guides/runbook.md",
-        ),
-        _ => state.instruct("power the machine on or restart it, or restore its network"),
+        );
     }
+    state.instruct("power the machine on or restart it, or restore its network")
 }
 
 /// Returns the command that carries on without the machine of `name`.

@@ -47,10 +47,15 @@ impl StreamProblem {
         if let Some((first, detail)) = names.first_mut().zip(self.detail.as_ref()) {
             *first = format!("{first} ({detail})");
         }
+        if names.is_empty() {
+            return summary;
+        }
+
         let list = names.join(", ");
+        if noun == "store" {
+            return format!("{summary}; largest streams: {list}");
+        }
         match self.count.saturating_sub(names.len() as u64) {
-            _ if names.is_empty() => summary,
-            _ if noun == "store" => format!("{summary}; largest streams: {list}"),
             0 => format!("{summary}: {list}"),
             omitted => format!("{summary}: {list} and {omitted} more"),
         }

@@ -49,12 +49,14 @@ pub fn find_commands(text: &str) -> Vec<CommandInText<'_>> {
         let line = line.strip_prefix("sudo ").unwrap_or(line);
         line.split_once(' ').is_some_and(|(program, _)| PROGRAMS.contains(&program))
     };
+
     let mut commands = Vec::new();
     let mut add = |start: usize, end: usize| {
         if is_command(&text[start..end]) {
             commands.push(CommandInText { line: &text[start..end], range: start..end });
         }
     };
+
     let mut line_start = 0;
     for line in text.split('\n') {
         let line_end = line_start + line.len();

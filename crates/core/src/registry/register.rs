@@ -228,14 +228,17 @@ pub fn register(
         Some(position) => list[position] = entry.clone(),
         None => list.push(entry.clone()),
     }
+
     // The indices of `entries` are those of `list`, which has at most one more at its end.
-    let position = own_index.unwrap_or(entries.len());
-    let is_replaced = |index: usize| {
-        index != position && entries.get(index).is_some_and(|entry| conflicts_with(entry, registration))
-    };
-    let replaces_others = (0..entries.len()).any(is_replaced);
-    let mut index = 0..;
-    list.retain(|_| !index.next().is_some_and(is_replaced));
+    let mut replaces_others = false;
+    for (index, value) in std::mem::take(list).into_iter().enumerate() {
+        let conflicts = entries.get(index).is_some_and(|other| conflicts_with(other, registration));
+        if conflicts && Some(index) != own_index {
+            replaces_others = true;
+        } else {
+            list.push(value);
+        }
+    }
 
     let changed = touch_if_changed(registry, next, registration.now);
     let action = match changed {
@@ -268,6 +271,7 @@ fn check_conflicts(
     let candidates = conflicting.filter_map(|entry| {
         if is_foreign(entry) { Some(entry.clone()) } else { possible_clone(entry, registration) }
     });
+
     let mut unprobed = Vec::new();
     for entry in candidates {
         match registration.probes.responded(&entry) {
@@ -282,6 +286,7 @@ fn check_conflicts(
             None => unprobed.push(entry),
         }
     }
+
     unprobed.truncate(MAX_PROBED_ENTRIES);
     if unprobed.is_empty() { Ok(()) } else { Err(RegistrationError::NeedsProbe(unprobed)) }
 }
@@ -298,6 +303,7 @@ fn possible_clone(entry: &RegistryNodeEntry, registration: &NodeRegistration) ->
     if has_other_address {
         return Some(entry.clone());
     }
+
     let clone_address = entry.clone_address()?;
     let mut clone_entry = RegistryNodeEntry { ip: clone_address.ip().to_string(), ..entry.clone() };
     clone_entry.metadata.insert("health_port".to_owned(), clone_address.port().to_string());
@@ -316,6 +322,7 @@ pub fn record_clone_address(registry: &Registry, registration: &NodeRegistration
             entry.id == registration.node.as_str() && entry.instance() == Some(&registration.instance);
         is_own && entry.clone_address().is_none() && possible_clone(entry, registration).is_some()
     })?;
+
     let mut next = registry.clone();
     let own_address = SocketAddr::new(registration.address.ip(), registration.ports.health);
     let entry = next.nodes_mut(&registration.forest)[position].as_object_mut()?;

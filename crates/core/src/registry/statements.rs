@@ -106,12 +106,14 @@ impl Registry {
         let Some(entry) = self.entry(forest, node) else { return self };
         let content = entry.signed_content();
         let previous = before.entry(forest, node);
+
         let is_own = |signature: StatementSignature| signature.signer() == key.public_key().identity();
         if entry.signature().is_some_and(is_own)
             && previous.as_ref().is_some_and(|previous| previous.signed_content() == content)
         {
             return self;
         }
+
         // Of two entries with one address, readers keep the one with the higher counter.
         let displaced = before.entries(forest).into_iter().filter(|other| other.address() == entry.address());
         let counters = displaced.map(|other| other.counter().min(MAX_ADOPTED_COUNTER));
@@ -204,11 +206,13 @@ pub fn add_signed_tombstone(
     if registry.has_signed_tombstone(forest, node) {
         return None;
     }
+
     let since = rfc3339(now);
     let key = document.current_key(node.as_str()).map(|key| key.identity().to_owned());
     let counter = registry.entry(forest, node).map_or(0, |entry| entry.generation()).saturating_add(1);
     let content = tombstone_content(node, &since, key.as_deref());
     let signature = document.sign_statement(signer, StatementKind::Tombstone, counter, &content);
+
     let mut next = registry.clone();
     next.set_tombstone(forest, node, &SignedTombstone { since, key, signature });
     next.touch(now);

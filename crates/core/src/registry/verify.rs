@@ -295,12 +295,14 @@ impl RegistryVerifier<'_> {
         let listed = records.filter_map(|record| record.get(REMOVED_KEY)?.as_object()).flatten();
         let mut nodes: BTreeSet<NodeId> = listed.filter_map(|(node, _)| node.parse().ok()).collect();
         nodes.extend(self.document.former_members().iter().map(|former| former.id.clone()));
+
         if self.file.forest(forest).is_some() {
             self.view
                 .registry
                 .forest_mut(forest)
                 .retain(|key, _| key != REMOVED_KEY && key != TOMBSTONES_KEY);
         }
+
         for node in &nodes {
             if let Some(tombstone) = self.newest_tombstone(node) {
                 self.view.registry.set_tombstone(forest, node, &tombstone);
@@ -356,6 +358,7 @@ impl RegistryVerifier<'_> {
         let signed = entries.iter().filter(|held| held.is_current);
         let claims: Vec<_> =
             signed.filter_map(|held| Some((held.entry.address()?, held.entry.counter()))).collect();
+
         let mut list = Vec::new();
         for AcceptedEntry { json, entry, is_current, is_in_file } in entries {
             // A node that has taken over the address of a dead one has also removed its entry.
@@ -368,6 +371,7 @@ impl RegistryVerifier<'_> {
             view.has_lost_data |= is_current && !is_in_file;
             list.push(json);
         }
+
         if !file.entry_values(&document.forest).eq(&list) {
             *view.registry.nodes_mut(&document.forest) = list;
         }

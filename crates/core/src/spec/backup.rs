@@ -73,7 +73,7 @@ impl BackupSpec {
         Some([secret_name(self.access_key_id.as_ref()?)?, secret_name(self.secret_access_key.as_ref()?)?])
     }
 
-    pub(super) fn validate(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+    pub(super) fn validate_and_normalize(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
         if let Some(every) = self.every {
             every.check_range(&section.at("every"))?;
         }

@@ -175,7 +175,7 @@ impl ClientsSpec {
         self.listeners().into_keys().next().map(ClientProtocol::key)
     }
 
-    pub(super) fn validate(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+    pub(super) fn validate_and_normalize(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
         self.hostnames = section.check("hostnames", parse_host)?;
         self.from = networks::parse(section, "from")?;
         section.check("local_users", check_unix_user)?;

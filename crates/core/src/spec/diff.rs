@@ -59,20 +59,31 @@ fn compare(path: &[&str], before: Option<&Value>, after: Option<&Value>) -> Vec<
         |kind| SpecDifference { key: path.join("."), kind, before: before.cloned(), after: after.cloned() };
     let values = || before.into_iter().chain(after);
     let keys: BTreeSet<&String> = values().filter_map(Value::as_object).flat_map(|map| map.keys()).collect();
-    let account = match path {
-        ["users", _] | ["accounts", _, "users", _] => return vec![difference(SpecDifferenceKind::User)],
-        ["ports", _] if values().count() == 1 => return vec![difference(SpecDifferenceKind::Port)],
-        ["accounts", _] if values().count() == 1 => Some(difference(SpecDifferenceKind::Account)),
-        ["accounts", _] => None,
-        _ if keys.is_empty() || !values().all(Value::is_object) => {
-            return vec![difference(SpecDifferenceKind::Setting)];
-        }
-        _ => None,
-    };
+    let is_added_or_removed = before.is_none() || after.is_none();
+    let is_account = matches!(path, ["accounts", _]);
 
-    let compare_key = |key: &String| {
+    // These are reported as a whole.
+    if matches!(path, ["users", _] | ["accounts", _, "users", _]) {
+        return vec![difference(SpecDifferenceKind::User)];
+    }
+    if matches!(path, ["ports", _]) && is_added_or_removed {
+        return vec![difference(SpecDifferenceKind::Port)];
+    }
+    if !is_account && (keys.is_empty() || !values().all(Value::is_object)) {
+        return vec![difference(SpecDifferenceKind::Setting)];
+    }
+
+    let mut differences = Vec::new();
+    if is_account && is_added_or_removed {
+        differences.push(difference(SpecDifferenceKind::Account));
+    }
+    for key in keys {
         let path = [path, &[key.as_str()]].concat();
-        compare(&path, before.and_then(|map| map.get(key)), after.and_then(|map| map.get(key)))
-    };
-    account.into_iter().chain(keys.into_iter().flat_map(compare_key)).collect()
+        differences.extend(compare(
+            &path,
+            before.and_then(|map| map.get(key)),
+            after.and_then(|map| map.get(key)),
+        ));
+    }
+    differences
 }

@@ -37,9 +37,12 @@ impl FromStr for Interval {
     type Err = InvalidSpecValue;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match parse_nanos(text).filter(|nanos| *nanos > 0) {
-            None if text != "never" => Err(InvalidSpecValue("is not a valid interval")),
-            nanos => Ok(Self { nanos }),
+        if text == "never" {
+            return Ok(Self { nanos: None });
+        }
+        match parse_nanos(text) {
+            Some(nanos) if nanos > 0 => Ok(Self { nanos: Some(nanos) }),
+            _ => Err(InvalidSpecValue("is not a valid interval")),
         }
     }
 }

@@ -7,9 +7,9 @@
 //!
 //! Each section has its own file with its type. The derived `Deserialize` reads both the file and the signed document.
 //! It ignores unknown keys and checks only what a value needs in order to be used, so that an older agent can follow a
-//! newer spec. Every other rule applies only to a file: those of the JSON schema, and each section's `validate`, which
-//! also gives values their canonical spelling. Doc comments of keys are shown to operators, in the JSON schema and on
-//! the reference page.
+//! newer spec. Every other rule applies only to a file: those of the JSON schema, and each section's `validate`.
+//! A `validate_and_normalize` also gives values their canonical spelling. Doc comments of keys are shown to operators,
+//! in the JSON schema and on the reference page.
 
 mod account_name;
 mod accounts;
@@ -276,11 +276,11 @@ impl ForestSpec {
         machines::validate(&root.at("machines"))?;
         spec.engine.validate(&root.at("engine"))?;
         spec.server = ServerOptions::parse(&root.at("server"))?;
-        spec.clients.validate(&root.at("clients"))?;
+        spec.clients.validate_and_normalize(&root.at("clients"))?;
         spec.monitoring_from = networks::parse(&root, "monitoring_from")?;
-        ports::validate(&mut spec, &root.at("ports"))?;
+        ports::validate_and_normalize(&mut spec, &root.at("ports"))?;
         if let Some(backup) = &mut spec.backup {
-            backup.validate(&root.at("backup"))?;
+            backup.validate_and_normalize(&root.at("backup"))?;
         }
         monitoring::validate(&spec, &root)?;
 

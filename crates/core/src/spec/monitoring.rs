@@ -79,7 +79,10 @@ impl VerifySpec {
     /// Returns the time between two comparisons, or `None` if none is scheduled.
     #[must_use]
     pub fn interval(&self) -> Option<Duration> {
-        self.every.map_or(Some(DEFAULT_VERIFY_INTERVAL), Interval::duration)
+        match self.every {
+            Some(every) => every.duration(),
+            None => Some(DEFAULT_VERIFY_INTERVAL),
+        }
     }
 }
 

@@ -118,7 +118,10 @@ impl ForestSpec {
     }
 }
 
-pub(super) fn validate(spec: &mut ForestSpec, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+pub(super) fn validate_and_normalize(
+    spec: &mut ForestSpec,
+    section: &ConfigField<'_>,
+) -> Result<(), ConfigProblem> {
     let mut used_ports = spec.server_ports();
     for (name, field) in section.pairs()? {
         let Some(entry) = spec.ports.get_mut(name) else { continue };

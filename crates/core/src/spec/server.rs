@@ -70,10 +70,12 @@ fn parse_block(field: &ConfigField<'_>, block: Option<&str>) -> Result<Map<Strin
             let remedy = "use letters, digits and underscores, and write a block as a nested mapping";
             return Err(field.problem("has an invalid option name", remedy));
         }
+
         let dotted_name = names::canonical_name(block, written_name);
         if let Some(refused) = names::find_refusal(&dotted_name) {
             return Err(field.problem(format!("cannot be set, because {}", refused.reason), refused.remedy));
         }
+
         let name = dotted_name.rsplit('.').next().unwrap_or_default();
         let value = match dotted_name.as_str() {
             block if OPTION_BLOCKS.contains(&block) => parse_block(&field, Some(block))?.into(),
@@ -83,6 +85,7 @@ fn parse_block(field: &ConfigField<'_>, block: Option<&str>) -> Result<Map<Strin
             "mappings" | "server_metadata" => parse_value(&field, &[])?,
             _ => parse_value(&field, names::SECRET_KEYS)?,
         };
+
         if options.insert(name.to_owned(), value).is_some() {
             return Err(
                 field.problem(format!("sets `{dotted_name}` a second time"), "keep only one of its names")

@@ -161,15 +161,20 @@ impl StreamServerResponses {
         let to_replica = |node: &str| {
             let peer = peers().find(|peer| peer.name == node);
             let is_listed = views.iter().any(|(name, _)| *name == node);
-            let state = match peer {
-                _ if !is_listed && self.servers.contains_key(node) => ReplicaState::Stopped,
-                _ if self.is_unread(node) => ReplicaState::Unreachable,
-                _ if !is_listed && !self.routed_servers.contains(node) => ReplicaState::Unreachable,
-                Some(peer) if peer.offline && !is_listed => ReplicaState::Unreachable,
-                _ if leader.is_none() => ReplicaState::Leaderless,
-                Some(peer) if !peer.is_in_sync() => ReplicaState::Behind,
-                _ => ReplicaState::Current,
+            let is_disconnected =
+                !self.routed_servers.contains(node) || peer.is_some_and(|peer| peer.offline);
+            let state = if !is_listed && self.servers.contains_key(node) {
+                ReplicaState::Stopped
+            } else if self.is_unread(node) || (!is_listed && is_disconnected) {
+                ReplicaState::Unreachable
+            } else if leader.is_none() {
+                ReplicaState::Leaderless
+            } else if peer.is_some_and(|peer| !peer.is_in_sync()) {
+                ReplicaState::Behind
+            } else {
+                ReplicaState::Current
             };
+
             let lag = match peer {
                 Some(peer) if leader_view.is_some() => peer.lag,
                 _ => 0,

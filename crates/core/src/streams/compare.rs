@@ -213,15 +213,18 @@ impl StreamInventory {
         if settings.retention == "limits" || settings.sources.is_empty() || !settings.subjects.is_empty() {
             return None;
         }
+
         let last_seq = |inventory: &Self, name: &str| Some(inventory.stream(name)?.contents?.last_seq);
         let origins_last_seq: Option<u64> =
             settings.sources.iter().map(|origin| last_seq(after, origin)).sum();
         let read_before = last_seq(self, &stream.name)?;
         let origins_before: Option<u64> = settings.sources.iter().map(|origin| last_seq(self, origin)).sum();
         let received = last_seq(after, &stream.name)?.saturating_sub(read_before);
+
         // The stream may still have been catching up with its origins, so it can receive whatever it had not read.
         let unread = origins_before?.saturating_sub(read_before);
         let published = origins_last_seq?.saturating_sub(origins_before?);
+
         // The servers are not read at the same instant, so under traffic a small surplus proves nothing.
         let repeated = received.checked_sub(unread + published).filter(|repeated| *repeated > published)?;
         let detail = format!(

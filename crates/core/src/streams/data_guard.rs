@@ -57,16 +57,23 @@ impl DataGuard {
                 ),
             };
 
-            if plan.approve(false).is_ok() || !may_change || !poller.pause().await {
-                let baseline_gap = match &reading {
-                    // An operation that stops no server, such as starting a stopped forest, has no need of a baseline.
-                    _ if operation.nodes().is_empty() => None,
+            let accept_data_loss = false;
+            let is_refused = plan.approve(accept_data_loss).is_err();
+            if is_refused && may_change && poller.pause().await {
+                continue;
+            }
+
+            // An operation that stops no server, such as starting a stopped forest, has no need of a baseline.
+            let baseline_gap = if operation.nodes().is_empty() {
+                None
+            } else {
+                match &reading {
                     Ok(inventory) if inventory.completeness != InventoryCompleteness::Unknown => None,
                     Ok(inventory) => inventory.describe_gaps(),
                     Err(cause) => Some(cause.clone()),
-                };
-                return Self { plan, baseline: reading.ok(), baseline_gap, read_at };
-            }
+                }
+            };
+            return Self { plan, baseline: reading.ok(), baseline_gap, read_at };
         }
     }
 

@@ -100,6 +100,7 @@ impl<'a> GateCheck<'a> {
         if damage.len() < previous.len() || inventory.completeness == InventoryCompleteness::Unknown {
             previous.retain(|(_, kind), _| *kind == DamageKind::Lost);
         }
+
         let mut has_failed = false;
         let mut findings = Vec::new();
         for (name, (kind, detail)) in damage {
@@ -113,6 +114,7 @@ impl<'a> GateCheck<'a> {
         if has_failed {
             return GateVerdict::Failed(findings);
         }
+
         if findings.is_empty() {
             findings = self.catch_up.observe(&self.without_earlier_faults(inventory, now));
         }
@@ -121,6 +123,7 @@ impl<'a> GateCheck<'a> {
             let unlisted = self.baseline.streams.iter().filter(|old| inventory.stream(&old.name).is_none());
             findings.extend(unlisted.map(|old| format!("{} (not listed)", format_subject(&old.name, None))));
         }
+
         if findings.is_empty() { GateVerdict::Passed } else { GateVerdict::Waiting(findings) }
     }
 

@@ -512,8 +512,11 @@ impl InventoryReplica {
     /// Describes what is wrong with this replica in particular, such as `12 behind`.
     #[must_use]
     pub fn remark(&self) -> Option<String> {
+        if self.suspicion.is_some() && self.is_running() {
+            return Some("suspect".to_owned());
+        }
+
         match self.state {
-            _ if self.suspicion.is_some() && self.is_running() => Some("suspect".to_owned()),
             ReplicaState::Current | ReplicaState::Leaderless => None,
             ReplicaState::Behind if self.lag > 0 => Some(format!("{} behind", self.lag)),
             ReplicaState::Behind => Some("behind".to_owned()),

@@ -111,6 +111,7 @@ impl DataSafetyPlan {
             let selected = self.effects.iter().filter(move |effect| is_selected(effect.kind));
             selected.map(PlannedDataEffect::describe)
         };
+
         let blockers: Vec<_> = list(|kind| kind == DataEffectKind::Blocked).collect();
         if !blockers.is_empty() {
             let message = format!(
@@ -120,9 +121,11 @@ impl DataSafetyPlan {
             return Err(Fault::new(Reason::DataAtRisk, message)
                 .with_remedy("run `morpheus stream verify FOREST --repair` first"));
         }
+
         if accept_data_loss || !self.requires_accept_data_loss {
             return Ok(());
         }
+
         let risks: Vec<_> =
             self.describe_unreadable().into_iter().chain(list(DataEffectKind::is_loss)).collect();
         let message = format!("the operation could lose data ({}); nothing was changed", join_causes(&risks));

@@ -50,7 +50,7 @@ pub struct RestorePlan {
     pub blockers: Vec<String>,
 }
 
-/// The restore of one stream.
+/// The restore of one stream: what is expected in a plan, and what was done in a report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlannedStreamRestore {
     /// The stream name.
@@ -66,6 +66,7 @@ pub struct PlannedStreamRestore {
     /// The restored consumers.
     pub consumers: Vec<ConsumerRedelivery>,
     /// The messages of the stream that is replaced, or `null` if none is replaced or it is offline.
+    /// `action` tells the two cases apart.
     pub displaced: Option<DisplacedMessages>,
     /// The differences from the stream that is replaced, each as `FIELD: LIVE → RESTORED`, or as a sentence on a consumer.
     #[serde(default)]

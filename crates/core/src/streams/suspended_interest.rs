@@ -18,10 +18,11 @@ impl StreamConfig {
         self.metadata.get(DESIRED_RETENTION_KEY).is_some()
     }
 
-    /// Replaces interest retention with limits retention, and records that in the journal.
+    /// Replaces interest retention with limits retention, and records that in the metadata.
     pub fn suspend_interest(&mut self) {
         if self.has_interest_retention() {
-            self.metadata.set(DESIRED_RETENTION_KEY, self.retention.replace("limits".to_owned()));
+            self.retention = Some("limits".to_owned());
+            self.metadata.set(DESIRED_RETENTION_KEY, Some("interest".to_owned()));
         }
     }
 

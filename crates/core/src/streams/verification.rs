@@ -292,14 +292,17 @@ impl<'a> ReplicaRepairPlan<'a> {
             let selected = replicas.iter().filter(move |replica| replica.in_majority == in_majority);
             selected.map(|replica| replica.node_id.as_str()).collect()
         };
-        match replicas.iter().find(|replica| replica.in_majority) {
-            _ if replicas.len() < assigned => Err(ReplicaRepairRefusal::ReplicaDown),
-            None => Err(ReplicaRepairRefusal::NoMajority),
-            Some(source) if source.missing > 0 && !accept_data_loss => {
-                Err(ReplicaRepairRefusal::WouldLoseMessages(source.missing))
-            }
-            Some(_) => Ok(Self { sources: nodes(true), discarded: nodes(false) }),
+
+        if replicas.len() < assigned {
+            return Err(ReplicaRepairRefusal::ReplicaDown);
         }
+        let Some(source) = replicas.iter().find(|replica| replica.in_majority) else {
+            return Err(ReplicaRepairRefusal::NoMajority);
+        };
+        if source.missing > 0 && !accept_data_loss {
+            return Err(ReplicaRepairRefusal::WouldLoseMessages(source.missing));
+        }
+        Ok(Self { sources: nodes(true), discarded: nodes(false) })
     }
 }
 

@@ -58,6 +58,7 @@ impl BalancePlan {
             plan.left_alone.extend(obstacle.map(|cause| (stream.name.clone(), cause.to_owned())));
         }
         let fixed_leaders = plan.left_alone.keys().cloned().collect();
+
         if !options.leaders_only {
             for stream in &inventory.streams {
                 if let Some(cause) = obstacle_to_copy(inventory, stream) {
@@ -66,6 +67,7 @@ impl BalancePlan {
             }
             plan.replica_moves = replicas::plan(inventory, options.slow_nodes, &mut plan.left_alone);
         }
+
         plan.leader_transfers =
             leaders::plan(&plan.after_moves(inventory), options.slow_nodes, &fixed_leaders);
         if options.keep_consumer_leaders {

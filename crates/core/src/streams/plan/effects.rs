@@ -285,25 +285,26 @@ impl EffectPlanner<'_> {
             + others.iter().filter(|replica| replica.is_running()).count();
         let keeps_majority = working > majority(size);
 
-        let effect = match (in_memory, size) {
-            (_, 1) if in_memory || stream.must_move_before_restart_of(&nodes) => {
-                match self.obstacle_to_move(stream, &nodes) {
-                    None => (DataEffectKind::Moved, format!("moves off {nodes} before the restart")),
-                    Some(obstacle) if in_memory => {
-                        (DataEffectKind::Lost, format!("it is only in the memory of {nodes}, and {obstacle}"))
-                    }
-                    Some(_) => (DataEffectKind::Unavailable, format!("while {nodes} restarts")),
+        let unavailable = (DataEffectKind::Unavailable, format!("while {nodes} restarts"));
+        if size == 1 && (in_memory || stream.must_move_before_restart_of(&nodes)) {
+            return Some(match self.obstacle_to_move(stream, &nodes) {
+                None => (DataEffectKind::Moved, format!("moves off {nodes} before the restart")),
+                Some(obstacle) if in_memory => {
+                    (DataEffectKind::Lost, format!("it is only in the memory of {nodes}, and {obstacle}"))
                 }
-            }
-            // Replicas that have come back empty would be a majority, and could elect one of them.
-            (true, _) if working < size && !keeps_majority => (
-                DataEffectKind::Lost,
-                format!("it is in memory, and too few replicas keep it while {nodes} restarts"),
-            ),
-            _ if keeps_majority => return None,
-            _ => (DataEffectKind::Unavailable, format!("while {nodes} restarts")),
-        };
-        Some(effect)
+                Some(_) => unavailable,
+            });
+        }
+        if keeps_majority {
+            return None;
+        }
+
+        // Replicas that have come back empty would be a majority, and could elect one of them.
+        if in_memory && working < size {
+            let detail = format!("it is in memory, and too few replicas keep it while {nodes} restarts");
+            return Some((DataEffectKind::Lost, detail));
+        }
+        Some(unavailable)
     }
 
     /// Returns why the memory state of `stream` cannot move off `node` before it restarts.

@@ -30,21 +30,15 @@ impl StreamInventory {
         });
 
         let mut nodes = vec![active];
-        match operation {
+        if matches!(operation, ServerOperation::Restart { .. }) && is_affected(active) {
             // Any node that has replicas of NimsForest's streams can become the successor.
-            ServerOperation::Restart { .. } if is_affected(active) => {
-                let river = self.stream(RIVER);
-                nodes.extend(
-                    others().filter(|node| {
-                        river.is_some_and(|river| river.replication.replica_on(node).is_some())
-                    }),
-                );
+            if let Some(river) = self.stream(RIVER) {
+                nodes.extend(others().filter(|node| river.replication.replica_on(node).is_some()));
             }
-            _ if is_removal && is_affected(active) => {
-                nodes.extend(others().filter(|node| self.has_read(node)).min());
-            }
-            _ if is_removal && sheds_replicas => {}
-            _ => nodes.clear(),
+        } else if is_removal && is_affected(active) {
+            nodes.extend(others().filter(|node| self.has_read(node)).min());
+        } else if !is_removal || !sheds_replicas {
+            return Vec::new();
         }
 
         nodes.retain(|node| self.has_read(node));

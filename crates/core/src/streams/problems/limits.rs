@@ -24,6 +24,7 @@ pub(super) fn account_problems(
     let accounts = responses.servers.values().flat_map(|jsz| &jsz.account_details);
     let accounts: BTreeMap<_, _> =
         accounts.map(|account| (account_of(&qualify(&account.name, "")).to_owned(), account)).collect();
+
     let problems = accounts.iter().filter_map(|(name, account)| {
         let file = StoreUsage { used_bytes: account.storage, limit_bytes: account.reserved_storage };
         let memory = StoreUsage { used_bytes: account.memory, limit_bytes: account.reserved_memory };
@@ -33,6 +34,7 @@ pub(super) fn account_problems(
                 Some((account_pressure(inventory, name, storage, usage)?, limit))
             })
             .max_by_key(|(reason, _)| *reason == Reason::AccountFull)?;
+
         let mut sighting = ProblemSighting::new(reason, name.clone(), Vec::new());
         sighting.facts.spec_key = Some(account_key(name, &format!("limits.{limit}")));
         Some(sighting.with_detail(format!("every replica counts towards {limit}")))

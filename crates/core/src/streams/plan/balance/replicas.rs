@@ -65,9 +65,11 @@ pub(super) fn plan(
     let streams: Vec<_> = inventory.streams.iter().filter_map(SimulatedStream::new).collect();
     let stores = SimulatedStores::new(inventory, &streams);
     let mut balancer = ReplicaBalancer { inventory, slow_nodes, left_alone, streams, stores };
+
     let total_bytes: u64 = balancer.loads().iter().map(|load| load.bytes).sum();
     let mean_bytes = total_bytes / inventory.stores.len().max(1) as u64;
     let min_gain = (mean_bytes / 100 * MIN_GAIN_PERCENT).max(MIN_GAIN_BYTES);
+
     // It takes twice as much to start as to go on, so that a little traffic does not call for another run.
     let mut required_gain = min_gain * 2;
     while let Some(step) = balancer.next_step(required_gain) {

@@ -34,6 +34,7 @@ pub fn init(env: &LoggingEnvVars) {
         Ok(filter) => (filter.unwrap_or_else(default_filter), None),
         Err(err) => (default_filter(), Some(err)),
     };
+
     let registry = tracing_subscriber::registry().with(filter);
     let journald =
         if is_stderr_journal(env.journal_stream.as_deref()) { JournalLayer::new().ok() } else { None };
@@ -48,6 +49,7 @@ pub fn init(env: &LoggingEnvVars) {
             registry.with(layer).try_init()
         }
     };
+
     if let Err(err) = result {
         tracing::debug!("logging is already initialized: {err}");
     }

@@ -158,9 +158,11 @@ impl ReplicaCountRestorer {
         let mut status_updates = self.gatherer.status_updates.clone();
         let mut reported_failures = BTreeMap::new();
         let mut backoff = SETTLE_DELAY;
+
         loop {
             let membership = self.membership(&Arc::clone(&status_updates.borrow_and_update()));
             sleep(SETTLE_DELAY).await;
+
             let mut interval = IDLE_INTERVAL;
             if let Some(membership) = &membership
                 && !Box::pin(self.restore(membership, &mut reported_failures)).await
@@ -168,6 +170,7 @@ impl ReplicaCountRestorer {
                 interval = backoff;
                 backoff = (backoff * 2).min(SCALED_DOWN_INTERVAL);
             }
+
             let change = status_updates.wait_for(|node_status| self.membership(node_status) != membership);
             let is_woken = async {
                 tokio::select! {

@@ -60,6 +60,7 @@ fn required_packets(policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> Vec<Simu
     let from_peers =
         policy.peers.iter().filter(|ip| can_reach_node(**ip)).map(|ip| (ip.is_ipv6(), Some(*ip)));
     let unknown_source = own_ip.map(|own_ip| (own_ip.is_ipv6(), None));
+
     let mut packets = Vec::new();
     for rule in &policy.rules {
         let mut sources = Vec::new();
@@ -75,6 +76,7 @@ fn required_packets(policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> Vec<Simu
                 }
             }
         }
+
         for (v6, from) in sources {
             packets.extend(rule.ports.iter().map(|port| SimulatedPacket { port: *port, v6, from }));
         }

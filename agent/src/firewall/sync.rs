@@ -91,36 +91,39 @@ impl FirewallDiff {
     /// Describes the changes that applying the firewall policy would make.
     pub fn describe_changes(&self, tag: &str) -> String {
         let mut changes = Vec::new();
-        match &self.observed {
-            _ if self.table_in_sync => {}
-            None => {
-                let rules = self.desired.rule_count();
-                changes.push(format!(
-                    "table {TABLE_FAMILY} {tag} is missing; would create it with {rules} rules"
-                ));
-            }
-            Some(observed) => {
-                let list = |all: BTreeSet<&str>, excluded: &BTreeSet<&str>| {
-                    all.difference(excluded).copied().collect::<Vec<_>>().join(", ")
-                };
-                let allowed = list(self.desired.peers(), &observed.peers());
-                let blocked = list(observed.peers(), &self.desired.peers());
-                if !allowed.is_empty() {
-                    changes.push(format!("the firewall would allow {allowed}"));
-                }
-                if !blocked.is_empty() {
-                    changes.push(format!("the firewall would block {blocked}"));
-                }
-                if changes.is_empty() {
-                    changes.push(format!("table {TABLE_FAMILY} {tag} has drifted; would replace its rules"));
-                }
-            }
+        if !self.table_in_sync {
+            changes.push(self.describe_table_changes(tag));
         }
-
         if !self.ufw.is_empty() {
             let add = self.ufw.add.len();
             let delete = self.ufw.delete.len();
             changes.push(format!("would add {add} and delete {delete} ufw rules"));
+        }
+        changes.join("; ")
+    }
+
+    /// Describes the changes to a table that is not in sync.
+    fn describe_table_changes(&self, tag: &str) -> String {
+        let Some(observed) = &self.observed else {
+            let rules = self.desired.rule_count();
+            return format!("table {TABLE_FAMILY} {tag} is missing; would create it with {rules} rules");
+        };
+
+        let list = |all: BTreeSet<&str>, excluded: &BTreeSet<&str>| {
+            all.difference(excluded).copied().collect::<Vec<_>>().join(", ")
+        };
+        let allowed = list(self.desired.peers(), &observed.peers());
+        let blocked = list(observed.peers(), &self.desired.peers());
+
+        let mut changes = Vec::new();
+        if !allowed.is_empty() {
+            changes.push(format!("the firewall would allow {allowed}"));
+        }
+        if !blocked.is_empty() {
+            changes.push(format!("the firewall would block {blocked}"));
+        }
+        if changes.is_empty() {
+            return format!("table {TABLE_FAMILY} {tag} has drifted; would replace its rules");
         }
         changes.join("; ")
     }

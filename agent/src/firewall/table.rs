@@ -331,11 +331,13 @@ fn match_expr(op: &str, left: &Value, right: &Value) -> Value {
 /// Normalizes nftables JSON objects and sorts them: sets, chains, rules, then any other kind. Rules keep their order
 /// within a chain.
 fn normalize_objects(objects: Vec<Value>) -> Vec<Value> {
+    const KINDS: [&str; 3] = ["set", "chain", "rule"];
+
     let mut objects: Vec<Value> = objects.into_iter().map(normalize_value).collect();
     objects.sort_by_cached_key(|object| {
-        let rank = ["set", "chain", "rule"].iter().position(|kind| object.get(kind).is_some()).unwrap_or(3);
+        let rank = KINDS.iter().position(|kind| object.get(kind).is_some()).unwrap_or(KINDS.len());
         let inner = object.as_object().and_then(|object| object.values().next()).unwrap_or(&Value::Null);
-        let name = if rank == 2 { &inner["chain"] } else { &inner["name"] };
+        let name = if KINDS.get(rank) == Some(&"rule") { &inner["chain"] } else { &inner["name"] };
         (rank, name.to_string())
     });
     objects

@@ -26,7 +26,7 @@ pub(super) struct HttpCaller {
     pub(super) source: IpAddr,
     /// The same, or the unspecified address if that header is a name other than `localhost`. This prevents DNS rebinding: a
     /// foreign page in a local browser could otherwise point its own name at this host and read the full report.
-    pub(super) ip: IpAddr,
+    pub(super) ip_for_trust: IpAddr,
     pub(super) trust: HttpCallerTrustLevel,
     pub(super) node_status: Arc<NodeStatus>,
 }
@@ -53,14 +53,15 @@ impl<S: Send + Sync> FromRequestParts<S> for HttpCaller {
         let node_status = Arc::clone(&status_updates.borrow());
         let headers = &parts.headers;
         let header = |name: HeaderName| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or("");
-        let ip =
+
+        let ip_for_trust =
             if is_trusted_host_header(header(HOST)) { address.ip() } else { Ipv6Addr::UNSPECIFIED.into() };
         // An invalid token counts as none, so that a caller with a wrong clock or key still learns whether the node is healthy.
         let trust = match header(AUTHORIZATION).strip_prefix("Bearer ") {
             Some(token) if is_operator_token(token, &node_status) => HttpCallerTrustLevel::Trusted,
-            _ => HttpCallerTrustLevel::for_address(ip, &node_status),
+            _ => HttpCallerTrustLevel::for_address(ip_for_trust, &node_status),
         };
-        Ok(Self { source: address.ip(), ip, trust, node_status })
+        Ok(Self { source: address.ip(), ip_for_trust, trust, node_status })
     }
 }
 

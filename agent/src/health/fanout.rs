@@ -116,9 +116,11 @@ impl NatsHealthReportExchange {
         let has_system_user = EngineProperties::of(&self.settings).has_system_user;
         let mut responses: BTreeMap<_, _> = peers.clone().map(|node| (node.id, None)).collect();
         responses.insert(local.report.node_id.clone(), Some(local));
+
         if has_system_user {
             self.query_over_nats(&mut responses).await;
         }
+
         // Over HTTP, an agent responds even if its server is down, and only its report says why.
         let silent = self.peers_where(PeerReachabilityResult::is_silent);
         let document = self.observed.borrow().share.document.clone();

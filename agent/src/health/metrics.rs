@@ -187,6 +187,7 @@ fn add_peer_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
     metrics.add("peers_known", "Other nodes of the forest that are listed in the registry", known);
     let reachable = observed_value(report, HealthCheckName::PeersReachable);
     metrics.add("peers_reachable", "Peers whose cluster port accepts connections", reachable);
+
     for PeerConnectivityReport { node_id, tcp, route, rtt_ms, .. } in peers.unwrap_or_default() {
         let peer = [("peer", node_id.as_str())];
         let help = "1 if the peer's cluster port accepts connections, otherwise 0";

@@ -157,6 +157,8 @@ pub fn redact_peer_report(report: HealthReport, trust: HttpCallerTrustLevel) -> 
 
 /// Removes versions, log lines, pids, users, stream names and addresses from a health report. The node's own address is
 /// removed too, because it may be a private one that the caller did not use.
+///
+/// Every field that is not cleared here is public, so a new field with such data must be added.
 fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     // Specific advice may contain a path.
     for check in report.checks.iter_mut() {
@@ -223,6 +225,7 @@ fn build_checks(
         let age = result.checked_at.map(|at| now.saturating_duration_since(at));
         let time =
             age.and_then(|age| SignedDuration::try_from(age).ok()).map_or(wall_clock, |age| wall_clock - age);
+
         let output = match trust {
             HttpCallerTrustLevel::Untrusted => &result.public_output,
             HttpCallerTrustLevel::Trusted => &result.output,
@@ -231,6 +234,7 @@ fn build_checks(
             HttpCallerTrustLevel::Untrusted => fault.public_message().to_owned(),
             HttpCallerTrustLevel::Trusted => fault.message.clone(),
         });
+
         let mut check = ReportedHealthCheckResult {
             status: result.status,
             time: rfc3339(time),
@@ -244,6 +248,7 @@ fn build_checks(
             peers: result.peers.as_ref().map(|peers| peer_reports(peers, node_status, now)),
             not_current: result.not_current.clone(),
         };
+
         if check.status == HealthStatus::Pass
             && let Some((reason, message)) = find_warning(name, node_status, trust, wall_clock)
         {
@@ -252,6 +257,7 @@ fn build_checks(
             check.output = format!("{message}; {}", reason.remedy());
             check.cause = Some(message);
         }
+
         if let Some(age) = age.filter(|age| *age > max_age) {
             check.status =
                 if name.is_fatal() { HealthStatus::Fail } else { check.status.max(HealthStatus::Warn) };

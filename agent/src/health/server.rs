@@ -72,6 +72,7 @@ pub async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
         match listen(address) {
             Ok(listener) => {
                 tracing::info!(url = %format_args!("http://{address}/health"), "serving the health endpoint");
+                // `accept` never returns, so its result has no value to match.
                 match accept(listener, app, tls, HealthListenerLimits::for_process()).await {}
             }
             Err(err) => tracing::warn!(%address, %err, "failed to listen on the health port; retrying"),
@@ -129,10 +130,12 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
         Vec::new()
     };
     let own = render_metrics(&report, &node_status, &problems);
+
     let headers = [(header::CONTENT_TYPE, metrics::CONTENT_TYPE)];
     if trust == HttpCallerTrustLevel::Untrusted {
         return (headers, own).into_response();
     }
+
     let permit = Arc::clone(&state.scrapes).acquire_owned().await;
     // The permit is held until the last piece of the servers' metrics has been rendered.
     let pieces =
@@ -171,14 +174,14 @@ async fn get_targets(State(state): State<HealthHandlerState>, caller: HttpCaller
 /// `GET /livez`: reports whether the agent itself is making progress. The body identifies the agent, so that another
 /// node can check before it replaces a registry entry. It also echoes the caller's source address, which the firewall
 /// may be blocking.
-async fn get_livez(HttpCaller { node_status, ip, .. }: HttpCaller) -> Response {
+async fn get_livez(HttpCaller { node_status, ip_for_trust, .. }: HttpCaller) -> Response {
     let status = HttpProbeStatus::pass_if(node_status.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT);
     let identity = AgentIdentity {
         forest_id: node_status.agent.forest.clone(),
         node_id: node_status.agent.node.clone(),
         instance: node_status.agent.instance.to_string(),
         process: forest_host::instance_id::process_instance_id().to_owned(),
-        caller: ip.to_canonical(),
+        caller: ip_for_trust.to_canonical(),
         time: forest_basics::time::round_to_seconds(Timestamp::now()),
     };
     probe_response(status, LivenessResponse { status, identity })

@@ -56,6 +56,7 @@ impl<S: Subscriber + for<'span> LookupSpan<'span>> Layer<S> for JournalLayer {
         let mut text = EventText::default();
         event.record(&mut text);
         let metadata = event.metadata();
+
         if metadata.target() == CHILD_OUTPUT_TARGET
             && let Some(child) = text.field("child")
         {
@@ -68,6 +69,7 @@ impl<S: Subscriber + for<'span> LookupSpan<'span>> Layer<S> for JournalLayer {
             children.get(child).unwrap_or(&self.agent).on_event(event, context);
             return;
         }
+
         let message = text.message_with_fields();
         let value_of = |field: Field| {
             let value = if field.name() == "message" { &message } else { text.field(field.name())? };

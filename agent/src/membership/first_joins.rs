@@ -45,6 +45,7 @@ pub async fn expedite_first_joins(
     };
     let own_record = state.share.cluster_record().filter(|record| record.founder == settings.node.as_str());
     let Some(is_bootstrapping) = own_record.map(|record| record.is_pair_bootstrap) else { return };
+
     let Some(state) =
         wait_for_state(&mut observed, |state| state.cluster.view.reported_leader.is_some()).await
     else {
@@ -54,10 +55,12 @@ pub async fn expedite_first_joins(
     if planted.len() < MIN_NODES_WITHOUT_WITNESS || !EngineProperties::of(&settings).reads_generated_config {
         return;
     }
+
     if is_bootstrapping {
         // A node that arrives later joins at a heartbeat.
         let _ = timeout(JOIN_WATCH_TIMEOUT, commit_until_joined(&settings, &planted)).await;
     }
+
     let is_deleted = || async { delete_leftover_stream(&settings).await.is_ok() };
     Poller::without_timeout(CLEANUP_RETRY_DELAY).until_true(is_deleted).await;
 }
@@ -76,13 +79,16 @@ async fn commit_until_joined(settings: &AgentSettings, planted: &BTreeSet<String
         Poller::without_timeout(POLL_INTERVAL_PER_NODE * u32::try_from(planted.len()).unwrap_or(u32::MAX));
     let mut previous_members = 0;
     let mut next_commit_at = Instant::now();
+
     while poller.pause().await {
         let Some(counts) = count_servers(&monitor, settings, planted).await else { continue };
         if counts.members >= planted.len() {
             return;
         }
+
         // Each new member is itself an entry, which the other waiting servers answer.
-        let is_leader_idle = std::mem::replace(&mut previous_members, counts.members) == counts.members;
+        let is_leader_idle = counts.members == previous_members;
+        previous_members = counts.members;
         if counts.connected > counts.members && is_leader_idle && Instant::now() >= next_commit_at {
             if let Err(err) = create_and_delete_stream(settings).await {
                 tracing::debug!(%err, "failed to make the meta leader contact the joining servers");

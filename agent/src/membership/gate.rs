@@ -207,7 +207,7 @@ impl NodeGate {
                     break Some(GateRecord { failure: None, ..GateRecord::clone(record) });
                 }
                 GateVerdict::Passed => break None,
-                _ if record.failure.is_some() => {
+                GateVerdict::Failed(_) | GateVerdict::Waiting(_) if record.failure.is_some() => {
                     if let Err(err) = self.give_up_leadership(&inventory).await {
                         tracing::debug!("failed to move leadership off this node: {err}");
                     }

@@ -79,6 +79,7 @@ impl PlannedRestartCoordinator {
         let mut poller = Poller::new(timeout, POLL_INTERVAL);
         let may_prolong = !options.is_urgent;
         let unpinned = self.pin_source_positions(&inventory, node).await;
+
         let mut unmoved = BTreeMap::new();
         // A single node has nowhere to move anything. The safety check announces that loss.
         if inventory.node_ids().count() > 1
@@ -91,6 +92,7 @@ impl PlannedRestartCoordinator {
             unmoved = moved.map_err(|err| Fault::new(Reason::MemoryStateNotMoved, err.to_string()))?;
             inventory = self.streams.gather_current().await;
         }
+
         // This also follows a failure, because the caller may accept that and restart the server.
         let mut tracker = ReplicaCatchUpTracker::new(CatchUpScope::PeersOf(node.to_owned()));
         let mut copies = CopyProgress::default();
@@ -140,6 +142,7 @@ impl PlannedRestartCoordinator {
         let mut mover = None;
         let mover = self.streams.ensure_mover(&mut mover, options).await?;
         let mut goals = ReplicaGoals::new();
+
         loop {
             let inventory = self.streams.gather_with_witness().await;
             let witnesses = self.streams.eligible_witnesses();
@@ -174,11 +177,13 @@ impl PlannedRestartCoordinator {
         let node = self.streams.settings.node.as_str();
         let Ok(monitor) = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT) else { return };
         let Ok(jsz) = monitor.jsz_with_consumers(self.streams.settings.listen.monitor).await else { return };
+
         let responses = StreamServerResponses {
             servers: [(node.to_owned(), jsz)].into(),
             ..StreamServerResponses::default()
         };
         let local = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
+
         let leaving =
             self.streams.observed.borrow().share.cluster_record().and_then(|record| record.leaving.clone());
         let could_refill = leaving.is_some() && !queues_with_sources(&local, node).is_empty();
@@ -186,11 +191,15 @@ impl PlannedRestartCoordinator {
             Some(NodeLeaveStage::Moving) => LEAVE_MOVE_TIMEOUT,
             _ => UNATTENDED_MOVE_TIMEOUT,
         };
-        if (could_refill || local.streams.iter().any(|stream| stream.has_memory_state_on(node)))
-            && let Some(inventory) = self.first_inventory(node).await
-            && let Err(fault) =
-                self.prepare_streams(node, inventory, |_| true, urgent_moves(), timeout, drop).await
-        {
+
+        let has_memory_state = local.streams.iter().any(|stream| stream.has_memory_state_on(node));
+        if !could_refill && !has_memory_state {
+            return;
+        }
+
+        let Some(inventory) = self.first_inventory(node).await else { return };
+        let result = self.prepare_streams(node, inventory, |_| true, urgent_moves(), timeout, drop).await;
+        if let Err(fault) = result {
             tracing::warn!(cause = fault.message, "restarting the engine although its preparation failed");
         }
     }

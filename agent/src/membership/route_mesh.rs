@@ -30,6 +30,7 @@ impl RouteMesh {
         let has_ingress = share.secrets.as_ref().is_some_and(|secrets| !secrets.clients.users.is_empty());
         let witness = share.cluster_record().and_then(|record| record.witness.as_ref());
         let peers = share.peers();
+
         let mut mesh = Self::default();
         for (node, address) in
             peers.peers.iter().map(|peer| (&peer.id, peer.address)).chain([(&settings.node, own_address)])
@@ -42,6 +43,7 @@ impl RouteMesh {
                 mesh.witness = Some(SocketAddr::new(address.ip(), settings.witness_listen().cluster.port()));
             }
         }
+
         // NimsForest's embedded server always has a pool, and its standby server must behave like it.
         if EngineProperties::of(settings).reads_generated_config {
             // The first servers start before all planted nodes have registered.

@@ -105,8 +105,10 @@ pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionC
     let gate = ClientAdmissionGate::new(settings);
     let settings = settings.clone();
     let versions = versions.clone();
+
     PreStartHook::new(move |command| {
         identity.check()?;
+
         let binary = &command.binary;
         let is_nats_server = command.args.iter().any(|arg| *arg == *config);
         if is_nats_server {
@@ -119,6 +121,7 @@ pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionC
         } else {
             downgrade_guard.check_and_record(binary)?;
         }
+
         identity.record_start()
     })
 }
@@ -178,12 +181,14 @@ impl NodeStoreIdentityChecker {
         let marker = self.read_marker()?;
         let record = self.record_file.read();
         let own_marker = marker.filter(|marker| self.is_own_marker(marker));
+
         let candidates = record.as_ref().map(|record| (record.id.clone(), record.starts));
         let candidates = candidates.into_iter().chain(own_marker.map(|marker| (marker.id, marker.starts)));
         // If the old store returns after an empty one was accepted in its place, it keeps its own id.
         let (id, starts) =
             candidates.max_by_key(|(_, starts)| *starts).unwrap_or_else(|| (new_store_id(), 0));
         let starts = starts.saturating_add(new_starts).max(1);
+
         let marker = NodeStoreIdentityMarker {
             id: id.clone(),
             forest_id: self.forest.to_string(),

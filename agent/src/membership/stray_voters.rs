@@ -74,6 +74,7 @@ pub async fn remove(settings: &AgentSettings, voters: &[String]) -> Result<(), F
                     }
                 }
             };
+
             let message = format!("failed to peer-remove the server {voter:?}: {cause}");
             poller.pause_or(Fault::new(Reason::RevocationUnfinished, message)).await?;
         }

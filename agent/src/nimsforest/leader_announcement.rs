@@ -33,6 +33,7 @@ pub(super) async fn run_leader_announcement(
     // The tokens are the delivery count, the stream and consumer sequences, a timestamp and the pending count.
     let subject = format!("$JS.ACK.{HUMUS}.{DECOMPOSER}.1.0.0.0.0");
     let poller = Poller::without_timeout(ANNOUNCEMENT_INTERVAL);
+
     // The tracker changes with every read of the lease, so a failed connection is retried.
     while tracker.changed().await.is_ok() {
         let is_needed =
@@ -40,6 +41,7 @@ pub(super) async fn run_leader_announcement(
         if !is_needed() {
             continue;
         }
+
         let Ok(nats) = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await else { continue };
         while is_needed() {
             if nats.client().publish(subject.clone(), Bytes::new()).await.is_err() {

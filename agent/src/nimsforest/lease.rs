@@ -200,10 +200,12 @@ impl LeaderLeaseTracker {
             Some(_) if nimsforest_running => return LeaderLeaseState::Expired,
             _ => {}
         }
+
         let recent_read =
             self.last_read.as_ref().filter(|(.., read_at)| now.saturating_sub(*read_at) < LEASE_READ_TTL);
         let Some((stored, since, _)) = recent_read else { return LeaderLeaseState::Unknown };
         let Some(StoredLeaderLease { lease, .. }) = stored else { return LeaderLeaseState::Available };
+
         let holder = if lease.holder.is_empty() { &lease.successor } else { &lease.holder };
         let is_expired = now.saturating_sub(*since) >= LEASE_TTL;
         if holder.is_empty() || *holder == self.local_node {

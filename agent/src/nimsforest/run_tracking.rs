@@ -23,17 +23,20 @@ pub fn track_runs(
     if !configured.properties().has_standby_server {
         return false;
     }
+
     let now = Instant::now();
     let nimsforest_pid = status.pid().filter(|pid| engine.is_application_process(*pid));
     if let Some(exited_pid) = status.last_one_off_pid.filter(|exited_pid| !runs.has_pid(*exited_pid)) {
         // A process that exits immediately can start and exit between two status updates.
         runs.record_running(exited_pid, NimsforestStartupState::default(), now);
     }
+
     let previous = runs.clone();
     let is_stopping = matches!(status.phase, ChildProcessPhase::Stopping { .. });
     if previous.pid().is_some() && previous.pid() != nimsforest_pid && !is_stopping {
         runs.record_exit(status.last_exit.as_ref(), diagnose_last_exit(configured, status), now);
     }
+
     if let Some(pid) = nimsforest_pid {
         let startup = NimsforestStartupState::from_log(&status.run_log, status.adopted);
         let may_have_served = status.adopted && startup.operational && previous.pid() != Some(pid);

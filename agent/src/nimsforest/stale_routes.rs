@@ -21,6 +21,7 @@ pub async fn close_routes(node: SocketAddr, settings: &AgentSettings) -> anyhow:
     let remote_ip = if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
     let remote_port = node.port();
     let local_port = settings.listen.cluster.port();
+    // The other node is assumed to use the same ports for its ingress server and witness as this one.
     let ingress_port = settings.ingress_listen().cluster.port();
     let witness_port = settings.witness_listen().cluster.port();
     let filter = format!(

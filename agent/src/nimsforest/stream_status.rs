@@ -29,7 +29,7 @@ impl From<StreamInfo> for StreamStatus {
             replicas: info.config.num_replicas.max(1),
             followers: followers.map(|peer| (peer.name.clone(), peer.is_in_sync())).collect(),
             is_reconfiguring: group.desired.is_some(),
-            leader: Some(group.leader).filter(|leader| !leader.is_empty()),
+            leader: if group.leader.is_empty() { None } else { Some(group.leader) },
             last_seq: info.state.last_seq,
             has_placement: info.config.placement.is_some(),
         }

@@ -94,7 +94,8 @@ impl NodeHealthProbeResult {
 
     /// Returns the client port that the expected server reports.
     pub fn client_port(&self) -> Option<u16> {
-        Some(self.engine.as_ref()?.own_varz()?.port).filter(|port| *port != 0)
+        let port = self.engine.as_ref()?.own_varz()?.port;
+        if port == 0 { None } else { Some(port) }
     }
 
     pub fn is_jetstream_healthy(&self) -> bool {

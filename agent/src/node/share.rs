@@ -294,10 +294,13 @@ pub struct ObservedSecrets {
 impl ObservedSecrets {
     fn new(accepted: &AcceptedDocument, record: &ObservedClusterRecord) -> Self {
         let authorized = if accepted.is_open() { None } else { Some(accepted.content()) };
-        let accounts = match authorized {
-            _ if !record.record.record().is_some_and(|record| record.has_named_accounts) => BTreeMap::new(),
-            Some(content) => content.server_accounts(),
-            None => [(DEFAULT_ACCOUNT.to_owned(), AccountSpec::default().server_options())].into(),
+        let has_named_accounts = record.record.record().is_some_and(|record| record.has_named_accounts);
+        let accounts = if !has_named_accounts {
+            BTreeMap::new()
+        } else if let Some(content) = authorized {
+            content.server_accounts()
+        } else {
+            [(DEFAULT_ACCOUNT.to_owned(), AccountSpec::default().server_options())].into()
         };
 
         Self {

@@ -67,7 +67,11 @@ impl NodeStatus {
 
     /// Returns the forest's spec, if a pinned key has signed it.
     pub fn authorized_spec(&self) -> Option<&ForestSpec> {
-        Some(&self.cluster.signed_document.as_ref().filter(|accepted| !accepted.is_open())?.content().spec)
+        let accepted = self.cluster.signed_document.as_ref()?;
+        if accepted.is_open() {
+            return None;
+        }
+        Some(&accepted.content().spec)
     }
 }
 

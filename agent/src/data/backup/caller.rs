@@ -36,12 +36,14 @@ impl RpcCaller {
             .write_all(rpc::GREETING.as_bytes())
             .and_then(|()| io::stdout().flush())
             .map_err(connection_fault)?;
+
         let line = rpc::read_line(io::stdin().lock()).map_err(connection_fault)?;
         if rpc::is_oversized(&line) {
             let message = format!("the request exceeds the limit of {} MiB", rpc::MAX_MESSAGE_BYTES >> 20);
             return Err(Fault::new(Reason::AgentIncompatible, message).with_remedy(rpc::OVERSIZED_REMEDY));
         }
         let request = serde_json::from_slice(&line).map_err(|_| unknown_request_fault(&line))?;
+
         let (requested_files, requests) = mpsc::channel();
         let cancel = CancellationToken::new();
         let cancel_on_drop = cancel.clone().drop_guard();
@@ -50,6 +52,7 @@ impl RpcCaller {
         if matches!(request, AnyAgentRequest::OpenShare(_)) {
             return Ok((caller, request));
         }
+
         let receive = move || {
             receive_files(&requests);
             drop(cancel_on_drop);
@@ -150,11 +153,14 @@ fn receive_files(requests: &Receiver<ChunkSender>) {
     let mut current = None;
     while let Ok(message) = rpc::read_line(&mut input).and_then(|line| RpcMessage::parse(&line)) {
         let Some(reader) = current.take().or_else(|| requests.try_recv().ok()) else { return };
+
         let is_last = !matches!(message, RpcMessage::Data(_));
         let chunk = match message {
             RpcMessage::Data(length) => {
                 let mut bytes = vec![0; length as usize];
-                let Ok(()) = input.read_exact(&mut bytes) else { return };
+                if input.read_exact(&mut bytes).is_err() {
+                    return;
+                }
                 Ok(bytes)
             }
             RpcMessage::EndOfFile => Ok(Vec::new()),

@@ -278,6 +278,7 @@ impl BackupRequest<'_> {
         let runtime = Handle::current();
         let budget = Semaphore::new(MAX_CONCURRENT_BYTES as usize);
         let backup_bytes = groups.iter().flatten().map(|stream| stream.bytes).fold(0, u64::saturating_add);
+
         let copy = |(index, stream): &(usize, BackupCandidate)| {
             let work = async {
                 let bytes = u32::try_from(stream.bytes).unwrap_or(u32::MAX).min(MAX_CONCURRENT_BYTES);
@@ -288,6 +289,7 @@ impl BackupRequest<'_> {
                 runtime.block_on(self.cancel.run_until_cancelled(work)).ok_or_else(interrupted_fault)??;
             Ok::<_, Fault>((stream.name.clone(), outcome))
         };
+
         let mut outcomes = Vec::new();
         for group in groups {
             let numbered: Vec<_> = (outcomes.len()..).zip(group).collect();

@@ -91,6 +91,7 @@ impl<'a> BackupJob<'a> {
             BackupTrust::of(self.scheduler.observed.borrow().share.secrets.as_ref()?.document.content());
         let forest = self.scheduler.settings.forest.clone();
         let instance = schedule.instance.clone();
+
         let read = move || {
             let repository = match (bucket, share.as_deref()) {
                 (Some(bucket), _) => open_bucket_repository(&bucket, &forest),
@@ -101,6 +102,7 @@ impl<'a> BackupJob<'a> {
                 }
                 (None, _) => return None,
             };
+
             let latest =
                 repository.and_then(|repository| repository.latest(&trust, &instance, Timestamp::now()));
             // If the repository stays unreadable, the next backup that is due reports the cause.

@@ -242,6 +242,11 @@ impl StreamInventoryGatherer {
         streams: &[String],
         responses: &StreamServerResponses,
     ) -> bool {
+        // One batch of listings takes less time than this check.
+        if streams.len() <= MAX_CONCURRENT_LISTINGS {
+            return false;
+        }
+
         let check = async {
             for (account, running) in responses.count_consumers(streams)? {
                 let nats = nats.in_account(&account).await.ok()?;
@@ -250,6 +255,7 @@ impl StreamInventoryGatherer {
                     return None;
                 }
             }
+
             // A consumer that a client has just deleted could make up for a missing one in those counts.
             let reader = self.connect_reader().await.ok()?;
             let peers = self.observed.borrow().share.peers();
@@ -260,8 +266,8 @@ impl StreamInventoryGatherer {
             let results = try_join_all(checks).await.ok()?;
             Some(results.iter().all(|details| details.errors.is_empty()))
         };
-        // One batch of listings takes less time than this check.
-        streams.len() > MAX_CONCURRENT_LISTINGS && timeout(COUNT_TIMEOUT, check).await == Ok(Some(true))
+
+        timeout(COUNT_TIMEOUT, check).await == Ok(Some(true))
     }
 
     /// Returns the name and the report of a witness, or `None` if there is no way to it.
@@ -427,6 +433,7 @@ impl StreamInventoryGatherer {
         if counts.is_empty() {
             return counts;
         }
+
         let Ok(reader) = within_timeout(self.connect_reader()).await else { return counts };
         let uses_global_account =
             self.observed.borrow().share.cluster_record().is_none_or(|record| !record.has_named_accounts);

@@ -115,11 +115,16 @@ impl StreamMonitor {
             let _ = self.events.send(message);
         }
         self.history.save();
+
         // A suspended NimsForest is not expected to have consumers.
-        inventory.nimsforest_node.take_if(|_| self.gatherer.observed.borrow().share.suspends_nimsforest());
+        if self.gatherer.observed.borrow().share.suspends_nimsforest() {
+            inventory.nimsforest_node = None;
+        }
+
         let mut settings = inventory.streams.iter().filter_map(|stream| stream.settings.as_ref());
         let is_self_contained = settings.all(|settings| settings.external_origins.is_empty());
         self.idle_interval = if is_self_contained { IDLE_GATHER_INTERVAL } else { EXTERNAL_ORIGIN_INTERVAL };
+
         let node_status = Arc::clone(&self.gatherer.status_updates.borrow());
         let spec = node_status.authorized_spec();
         if inventory.listing_error.is_none() {

@@ -159,9 +159,11 @@ impl Notifier {
                 && let Some(url) = &urls.heartbeat
                 && is_sender
                 && forest.is_serving()
-                && heartbeats.record(webhook::send_heartbeat(url).await)
             {
-                heartbeats.rounds_to_wait = HEARTBEAT_ROUNDS;
+                let result = webhook::send_heartbeat(url).await;
+                if heartbeats.record(result) {
+                    heartbeats.rounds_to_wait = HEARTBEAT_ROUNDS;
+                }
             }
         }
     }
@@ -178,7 +180,10 @@ impl Notifier {
         let (id, next) =
             ledger.next_message(|id, problem| sightings.has_cleared(id) && forest.would_show(id, problem))?;
         let result = webhook::send_problem(url, &self.settings, &id, &next).await;
-        Some(result.map(|()| ledger.store(id, next.problem, next.stage)))
+        if result.is_ok() {
+            ledger.store(id, next.problem, next.stage);
+        }
+        Some(result)
     }
 
     /// Asks all members for their health. Returns `None` if this node reaches neither most of them nor the webhook. It is

@@ -97,6 +97,7 @@ async fn send(url: &Secret, body: Option<Value>) -> Result<(), Fault> {
         Fault::new(Reason::NotificationFailed, format!("the request to {key} at {origin} failed: {cause}"))
     };
     let transport_fault = |err: reqwest::Error| fault(root_cause_message(&err.without_url()));
+
     let roots = if origin.starts_with("https:") { TrustRoots::System } else { TrustRoots::Empty };
     let builder = http::client_builder(ProxyPolicy::Direct, roots)
         .user_agent("forest-agent")
@@ -106,6 +107,7 @@ async fn send(url: &Secret, body: Option<Value>) -> Result<(), Fault> {
     let built =
         tokio::task::spawn_blocking(|| builder.build()).await.map_err(|err| fault(err.to_string()))?;
     let client = built.map_err(transport_fault)?;
+
     let request = match body {
         Some(body) => client.post(url.expose()).json(&body),
         None => client.get(url.expose()),

@@ -179,7 +179,8 @@ impl StreamEvacuator {
         if let Err(fault) = self.check_prerequisites(settings, observed, remaining).await {
             self.attempt.mover = None;
             let timeout = if request.force { FORCED_PREREQUISITE_TIMEOUT } else { PREREQUISITE_TIMEOUT };
-            if !self.attempt.has_waited(timeout) {
+            let waited = self.attempt.record_wait();
+            if waited < timeout {
                 return Ok(StreamEvacuationProgress::Pending(fault.message));
             }
             return Ok(total_failure(
@@ -205,7 +206,8 @@ impl StreamEvacuator {
             } else {
                 let cause =
                     format!("the streams cannot be read: {}", inventory.describe_gaps().unwrap_or_default());
-                if self.attempt.has_waited(INVENTORY_TIMEOUT) {
+                let waited = self.attempt.record_wait();
+                if waited >= INVENTORY_TIMEOUT {
                     total_failure(&inventory, node, &cause)
                 } else {
                     StreamEvacuationProgress::Pending(cause)
@@ -305,8 +307,9 @@ impl StreamEvacuator {
 }
 
 impl EvacuationAttempt {
-    fn has_waited(&mut self, timeout: Duration) -> bool {
-        self.waiting_since.get_or_insert_with(Instant::now).elapsed() >= timeout
+    /// Records that the attempt is waiting, and returns the time since the wait began.
+    fn record_wait(&mut self) -> Duration {
+        self.waiting_since.get_or_insert_with(Instant::now).elapsed()
     }
 
     /// Performs one round on a readable `inventory`.

@@ -57,15 +57,17 @@ pub(super) fn verify_store(
     let files = if ids_match { StoreIdentityFiles::InSync } else { StoreIdentityFiles::Pending };
 
     if evidence.store == JetStreamStoreContentKind::Empty {
-        return match previous {
-            // A member's store is never empty.
-            _ if evidence.was_member && (ids_match || (previous.is_none() && own_marker.is_some())) => {
-                Err(StoreIdentityMismatch::Emptied)
-            }
-            None if evidence.was_member => Err(StoreIdentityMismatch::Missing),
-            Some(_) if !ids_match => Err(StoreIdentityMismatch::Missing),
-            _ => Ok(files),
-        };
+        // A member's store is never empty.
+        let is_own_store = ids_match || (previous.is_none() && own_marker.is_some());
+        if evidence.was_member && is_own_store {
+            return Err(StoreIdentityMismatch::Emptied);
+        }
+
+        let had_store = evidence.was_member || previous.is_some();
+        if had_store && !ids_match {
+            return Err(StoreIdentityMismatch::Missing);
+        }
+        return Ok(files);
     }
 
     if let Some(marker) = foreign {

@@ -134,6 +134,7 @@ impl MessageTransfer {
         let stored = stored.filter_map(|(name, value)| {
             Some((name.parse::<HeaderName>().ok()?, value.trim().parse::<HeaderValue>().ok()?))
         });
+
         let mut headers = HeaderMap::new();
         for (name, value) in stored {
             // `RIVER` remembers the ids of its messages, and would discard one that returns with the same id.
@@ -142,10 +143,12 @@ impl MessageTransfer {
                 headers.append(name, value);
             }
         }
+
         if headers.get(NATS_MESSAGE_ID).is_none() {
             let id = format!("{source}-{}-{}", message.seq, message.time.as_nanosecond());
             headers.insert(NATS_MESSAGE_ID, id.as_str());
         }
+
         let lines = headers.iter().flat_map(|(name, values)| {
             values.iter().map(move |value| format!("{name}: {}\r\n", value.as_str()))
         });
@@ -169,6 +172,7 @@ async fn read_batch(
         let starts = (next..).take(count.min(MAX_CONCURRENT_READS));
         let bodies: Vec<_> = starts.map(|seq| json!({"seq": seq, "next_by_subj": filter})).collect();
         let reads: Vec<_> = bodies.iter().map(|body| request(nats, &subject, body)).collect();
+
         for response in join_all(reads).await {
             let message: StoredMessage = match response {
                 Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => return Ok(batch),

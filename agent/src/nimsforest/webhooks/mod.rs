@@ -164,6 +164,7 @@ async fn accept_webhooks(
             poller.pause().await;
             continue;
         };
+
         let address_changed = async {
             while poller.pause().await && configured_address(settings, observed).await == address {}
         };

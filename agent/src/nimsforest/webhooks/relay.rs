@@ -102,6 +102,7 @@ async fn forward(
     const UNAVAILABLE: (StatusCode, &str) =
         (StatusCode::SERVICE_UNAVAILABLE, "no node accepts NimsForest's webhooks now; try again\n");
     const INVALID: (StatusCode, &str) = (StatusCode::BAD_GATEWAY, "the active node's response is invalid\n");
+
     let _permit = state.permits.acquire().await.map_err(|_| UNAVAILABLE)?;
     let (parts, body) = request.into_parts();
     let body = axum::body::to_bytes(body, MAX_BODY_BYTES).await;
@@ -112,6 +113,7 @@ async fn forward(
         target: parts.uri.path_and_query().map_or("/", PathAndQuery::as_str).to_owned(),
         headers: encode_headers(&parts.headers),
     };
+
     let nats = state.client.lock().await.get_or_connect(state.server, None, CONNECT_TIMEOUT).await;
     let nats = nats.map_err(|_| UNAVAILABLE)?;
     let request = async_nats::Request::new().payload(encode(&head, &body)).timeout(Some(RESPONSE_TIMEOUT));
@@ -121,6 +123,7 @@ async fn forward(
         }
         _ => UNAVAILABLE,
     })?;
+
     let (head, body) = decode::<RelayedResponseHead>(&reply.payload).ok_or(INVALID)?;
     let status = StatusCode::from_u16(head.status).map_err(|_| INVALID)?;
     Ok((status, decode_headers(&head.headers), body).into_response())

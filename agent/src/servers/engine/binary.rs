@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::env::consts::ARCH;
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,6 +31,7 @@ pub fn check_executable(path: &Path, name: &str) -> Result<(), Fault> {
     if rustix::fs::access(path, Access::EXEC_OK).is_err() {
         return unusable("not executable");
     }
+
     let mut header = Vec::with_capacity(HEADER_BYTES);
     let read = File::open(path).and_then(|file| file.take(HEADER_BYTES as u64).read_to_end(&mut header));
     read.map_err(|err| read_fault(name, &err))?;
@@ -86,8 +87,11 @@ impl BinaryInspector {
 
     /// Returns the SHA-256 of the regular file at `path`. Blocks while a changed file is hashed.
     pub fn digest(&mut self, path: &Path) -> io::Result<Sha256> {
-        let metadata =
-            Some(fs::metadata(path)?).filter(Metadata::is_file).ok_or(io::ErrorKind::InvalidInput)?;
+        let metadata = fs::metadata(path)?;
+        if !metadata.is_file() {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+
         let fingerprint = identity_from_metadata(&metadata);
         if let Some((cached_fingerprint, digest)) = &self.cached_digest
             && *cached_fingerprint == fingerprint

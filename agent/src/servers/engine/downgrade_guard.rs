@@ -251,12 +251,14 @@ impl StoreDowngradeGuard {
         let Some(candidate) = self.versions.require_supported(binary, self.program)? else {
             return Ok(downgrades);
         };
+
         let witnesses = self.witness_stores_dir.iter().flat_map(|root| self.witness_guards(root));
         for guard in std::iter::once(self.clone()).chain(witnesses) {
             let Some(record) = guard.version_record()? else { continue };
             if candidate >= record.newest {
                 continue;
             }
+
             let streams = format::unreadable_streams(&guard.dir, candidate.api_level())?;
             if !streams.is_empty() {
                 let message = format!(

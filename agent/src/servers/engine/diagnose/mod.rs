@@ -210,11 +210,13 @@ fn generic_exit_fault(evidence: &EngineExitEvidence<'_>, run: &[String]) -> Faul
         .find(is_error_line)
         .or_else(|| run.iter().rev().find(|line| !line.trim().is_empty()));
 
-    let message = match relevant_line {
+    let message = if is_killed {
         // SIGKILL gives no warning, so even the last error in the log is unrelated to the exit.
-        _ if is_killed => exit_summary.clone(),
-        Some(line) => format!("{exit_summary}; from its log: {}", quote_log_line(line)),
-        None => format!("{exit_summary}; the engine's log is empty"),
+        exit_summary.clone()
+    } else if let Some(line) = relevant_line {
+        format!("{exit_summary}; from its log: {}", quote_log_line(line))
+    } else {
+        format!("{exit_summary}; the engine's log is empty")
     };
     Fault::new(Reason::EngineExited, message).with_public_message(exit_summary)
 }

@@ -148,6 +148,7 @@ fn install(
     let disk_fault = |err: FileError| download_fault(url, format_chain(&err));
     atomic_file::create_parent_dirs(target).map_err(disk_fault)?;
     let mut file = AtomicFile::create(target, 0o755).map_err(disk_fault)?;
+
     let mut hasher = Sha256Hasher::default();
     let mut total_bytes = 0;
     while let Some(chunk) = next_chunk().map_err(|cause| download_fault(url, format_chain(&*cause)))? {
@@ -158,6 +159,7 @@ fn install(
         hasher.update(&chunk);
         file.write(&chunk).map_err(disk_fault)?;
     }
+
     let actual = hasher.finish();
     let expected = download.sha256;
     if actual != expected {

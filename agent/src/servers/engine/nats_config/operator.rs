@@ -45,6 +45,7 @@ pub(super) fn add_options(
                 let domains: Value = accounts.into_iter().map(|name| (name, "")).collect();
                 options.set("default_js_domain", domains);
             }
+
             if let Some(required) = options.raised_ingress_pending(limits.max_pending_bytes) {
                 options.set("max_pending", required);
             }

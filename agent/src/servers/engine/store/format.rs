@@ -104,6 +104,7 @@ fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<StoredAssetFacts>)>, 
     let mut entries = Vec::new();
     let mut budget = ListingBudget::default();
     let to_fault = |err| store::unreadable_fault(dir, &err);
+
     for (account, streams) in store::list_streams(dir, &mut budget)? {
         for stream in streams {
             let path = format!("jetstream/{account}/streams/{stream}");
@@ -111,6 +112,7 @@ fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<StoredAssetFacts>)>, 
             let stream_dir = store::open_subdir(dir, &path).ok().flatten();
             budget.charge(&name).map_err(to_fault)?;
             entries.push((name.clone(), stream_dir.as_ref().and_then(StoredAssetFacts::read)));
+
             let Some(consumers) = stream_dir.and_then(|stream_dir| stream_dir.subdir("obs").ok()) else {
                 continue;
             };
@@ -118,6 +120,7 @@ fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<StoredAssetFacts>)>, 
                 Err(err) if err.kind() == ErrorKind::OutOfMemory => return Err(to_fault(err)),
                 names => names.unwrap_or_default(),
             };
+
             for consumer in consumer_names {
                 budget.charge(&name).map_err(to_fault)?;
                 // Skip consumers that have been deleted since the directory was listed.

@@ -28,20 +28,21 @@ use crate::servers::engine::nats_config::{
 use crate::servers::engine::nats_server;
 use crate::servers::engine::route_pooling::RoutePooling;
 
-/// Timeout for the temporary admin nats-server to start, join the cluster and get a response. This normally takes a
+/// Timeout for the admin server to start, join the cluster and get a response. This normally takes a
 /// fraction of a second.
 const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Handle for starting a temporary nats-server that joins the cluster to send one system account request.
 #[derive(Debug, Clone)]
-pub struct TempSystemAccountServerLauncher {
+pub struct AdminServerLauncher {
     settings: Arc<AgentSettings>,
     binary: PathBuf,
     supervisor_tx: DesiredRunSender,
 }
 
-/// The cluster that the temporary admin nats-server joins to send a system account request.
+/// The cluster that the admin server joins to send a system account request.
 #[derive(Debug, Clone, Copy)]
 pub struct AdminServerClusterJoinInputs<'a> {
     /// The cluster name that NimsForest uses.
@@ -52,10 +53,10 @@ pub struct AdminServerClusterJoinInputs<'a> {
     pub key: &'a NodeKey,
 }
 
-/// Guard that stops the temporary admin nats-server when dropped.
-struct TempServerStopGuard<'a>(&'a DesiredRunSender);
+/// Guard that stops the admin server when dropped.
+struct AdminServerStopGuard<'a>(&'a DesiredRunSender);
 
-impl Drop for TempServerStopGuard<'_> {
+impl Drop for AdminServerStopGuard<'_> {
     fn drop(&mut self) {
         stop_admin_server(self.0, "the system account request has finished");
     }
@@ -69,12 +70,15 @@ fn stop_admin_server(supervisor_tx: &DesiredRunSender, reason: &str) {
     ));
 }
 
-impl TempSystemAccountServerLauncher {
-    /// Creates the handle for temporary admin servers and stops any that was left by a previous agent run. `binary` is
-    /// a nats-server.
+impl AdminServerLauncher {
+    /// Creates the handle. `binary` is a nats-server.
     pub fn new(settings: Arc<AgentSettings>, binary: PathBuf, supervisor_tx: DesiredRunSender) -> Self {
-        stop_admin_server(&supervisor_tx, "no system account request is pending");
         Self { settings, binary, supervisor_tx }
+    }
+
+    /// Stops an admin server that a previous run of the agent has left behind.
+    pub fn stop_leftover_server(&self) {
+        stop_admin_server(&self.supervisor_tx, "no system account request is pending");
     }
 
     /// Starts a temporary nats-server with a system account user, retries `request` through it until that succeeds, and
@@ -87,28 +91,44 @@ impl TempSystemAccountServerLauncher {
         target: AdminServerClusterJoinInputs<'_>,
         request: impl Fn(NatsClient) -> BoxFuture<'static, NatsResult<()>> + Send,
     ) -> Result<(), Fault> {
+        let _guard = self.start(target).await?;
+
+        // Retry, because the server has no routes just after it starts and the request then has no responders.
+        let addr = self.settings.witness_listen().client;
+        let mut cached_client = CachedNatsClient::default();
+        let poller = Poller::new(ADMIN_REQUEST_TIMEOUT, RETRY_INTERVAL);
+        loop {
+            let connection = cached_client.get_or_connect(addr, Some(target.key), ATTEMPT_TIMEOUT).await;
+            let result = match connection {
+                Ok(nats) => request(nats).await,
+                Err(err) => Err(err),
+            };
+
+            match result {
+                Ok(()) => return Ok(()),
+                Err(err) => {
+                    // The admin server stands in for the witness, and has no reason code of its own.
+                    let message = format!("system account request through the admin server failed: {err}");
+                    poller.pause_or(Fault::new(Reason::WitnessDown, message)).await?;
+                }
+            }
+        }
+    }
+
+    /// Writes and checks the configuration, and has the supervisor run the server until the guard is dropped.
+    async fn start(
+        &self,
+        target: AdminServerClusterJoinInputs<'_>,
+    ) -> Result<AdminServerStopGuard<'_>, Fault> {
         let spec = self.launch_spec(target);
         spec.write()?;
         nats_server::check_config(&spec.command, &spec.config_path).await?;
-        let _guard = TempServerStopGuard(&self.supervisor_tx);
+
         // Sending fails only while the agent is shutting down.
         let _ = self
             .supervisor_tx
             .send((ChildProcessName::AdminServer, ChildProcessControlRequest::Run(spec.command)));
-        let mut cached_client = CachedNatsClient::default();
-        let poller = Poller::new(ADMIN_REQUEST_TIMEOUT, RETRY_INTERVAL);
-        loop {
-            // Retry, because the server has no routes just after it starts and the request then has no responders.
-            let addr = self.settings.witness_listen().client;
-            let result =
-                match cached_client.get_or_connect(addr, Some(target.key), Duration::from_secs(1)).await {
-                    Ok(nats) => request(nats).await,
-                    Err(err) => Err(err),
-                };
-            let Err(error) = result else { return Ok(()) };
-            let message = format!("system account request through the admin server failed: {error}");
-            poller.pause_or(Fault::new(Reason::WitnessDown, message)).await?;
-        }
+        Ok(AdminServerStopGuard(&self.supervisor_tx))
     }
 
     fn launch_spec(&self, target: AdminServerClusterJoinInputs<'_>) -> ServerLaunchSpec {
@@ -126,6 +146,7 @@ impl TempSystemAccountServerLauncher {
                 listen: listen.cluster,
                 advertise: SocketAddr::new(target.address.ip(), listen.cluster.port()),
                 routes: target.routes,
+                // A server without JetStream takes no part in elections.
                 expected_voters: 0,
                 pooling: RoutePooling::Pooled,
                 auxiliary_routes: &[],

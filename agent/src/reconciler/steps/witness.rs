@@ -25,7 +25,7 @@ use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::data::witness_replicas;
-use crate::membership::admin_server::TempSystemAccountServerLauncher;
+use crate::membership::admin_server::AdminServerLauncher;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::plan::QuorumWitnessPlan;
 use crate::membership::start_order::wait_for_route_port;
@@ -58,7 +58,7 @@ pub struct QuorumWitnessReconcileStep {
     binary: AuxiliaryServerBinary,
     cluster_records: ClusterRecordStore,
     control: AuxiliaryServerControl,
-    admin_server: TempSystemAccountServerLauncher,
+    admin_server: AdminServerLauncher,
     versions: BinaryVersionCache,
     client: Arc<AsyncMutex<CachedNatsClient>>,
     remover: PeerRemover,
@@ -87,11 +87,9 @@ impl QuorumWitnessReconcileStep {
         let cluster_records = ClusterRecordStore::new(registrar.clone());
         let client = Arc::default();
         let remover = PeerRemover::default();
-        let admin_server = TempSystemAccountServerLauncher::new(
-            Arc::clone(&settings),
-            binary.path.clone(),
-            supervisor_tx.clone(),
-        );
+        let admin_server =
+            AdminServerLauncher::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
+        admin_server.stop_leftover_server();
         let control = AuxiliaryServerControl::new(ChildProcessName::Witness, supervisor_tx.clone());
         let versions = versions.clone();
         Self { settings, binary, cluster_records, control, admin_server, versions, client, remover, streams }

@@ -121,7 +121,11 @@ impl AdminServerLauncher {
         target: AdminServerClusterJoinInputs<'_>,
     ) -> Result<AdminServerStopGuard<'_>, Fault> {
         let spec = self.launch_spec(target);
-        spec.write()?;
+        let files = spec.clone();
+        let written = tokio::task::spawn_blocking(move || files.write()).await.map_err(|err| {
+            Fault::new(Reason::Interrupted, format!("failed to write {}: {err}", spec.config_path.display()))
+        })?;
+        written?;
         nats_server::check_config(&spec.command, &spec.config_path).await?;
 
         // Sending fails only while the agent is shutting down.

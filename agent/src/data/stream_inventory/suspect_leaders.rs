@@ -22,6 +22,8 @@ pub(super) struct SuspectLeaderGuard {
     transfers: Vec<(String, String)>,
     consumers: ConsumerLeaderTracker,
     consumer_transfers: Vec<LeaderTransfer>,
+    /// Whether the previous inventory called for such a transfer. A leader reports no backlog just after its election.
+    has_new_consumer_leader: bool,
 }
 
 impl SuspectLeaderGuard {
@@ -42,9 +44,9 @@ impl SuspectLeaderGuard {
         }
     }
 
-    /// Returns whether a consumer is about to get another leader, whose count may reveal a gap.
+    /// Returns whether a consumer is about to get another leader or has just got one, whose count may reveal a gap.
     pub(super) fn may_reveal_gap(&self) -> bool {
-        !self.consumer_transfers.is_empty()
+        !self.consumer_transfers.is_empty() || self.has_new_consumer_leader
     }
 
     /// Requests the transfers that the last inventory called for. One that fails is requested again after the next.
@@ -68,6 +70,7 @@ impl SuspectLeaderGuard {
     /// Stops at the first failure, because a timeout for each of many consumers would hold up the monitoring.
     async fn transfer_consumer_leaders(&mut self, gatherer: &StreamInventoryGatherer) -> NatsResult<()> {
         let transfers = std::mem::take(&mut self.consumer_transfers);
+        self.has_new_consumer_leader = !transfers.is_empty();
         if transfers.is_empty() {
             return Ok(());
         }

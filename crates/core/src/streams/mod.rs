@@ -430,7 +430,7 @@ pub struct ReplicationState {
     pub raft_group: Option<String>,
     /// The nodes that should lead this consumer of an interest stream, because the stream's other replicas may lack
     /// messages that it needs. It is empty if any node may lead.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub preferred_leaders: Vec<String>,
     /// All assigned replicas, including the leader's, sorted by node. Empty if the stream or consumer is offline,
     /// because only the servers that host it reveal where it is.

@@ -342,7 +342,8 @@ impl StreamVerifier {
     /// Transfers the leadership of the consumers whose backlogs may be too low, until an inventory shows a gap or has none
     /// of them left.
     async fn move_consumers_to_fuller_replicas(&mut self, name: &str) -> Result<(), StreamVerifyError> {
-        let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
+        // A leader reports no backlog just after its election, so an immediate inventory would prove nothing.
+        let poller = Poller::new(STALL_TIMEOUT, COUNT_CONFIRMATION_DELAY);
         loop {
             let stream = self.stream(name)?;
             let is_doubtful = stream.consumers.iter().any(InventoryConsumer::needs_fuller_leader);

@@ -270,7 +270,9 @@ fn consumer_keeps_its_leader_unless_a_gap_may_lie_ahead_of_it() {
         ([0, 9, 9], json!({}), Some("n2")),
         ([6, 6, 9], json!({"num_waiting": 1, "num_pending": 6}), Some("n3")),
     ] {
-        let inventory = led_by("n1", messages, &report);
+        // A verification gets its inventory from the agent, as JSON.
+        let sent = serde_json::to_value(led_by("n1", messages, &report)).unwrap();
+        let inventory: StreamInventory = serde_json::from_value(sent).unwrap();
         assert_eq!(inventory.streams[0].consumers[0].fuller_successor(), successor, "{messages:?} {report}");
     }
 }

@@ -86,6 +86,15 @@ pub struct RegistryRead {
     pub quarantined: Vec<String>,
 }
 
+/// The reason why this node's entry must not be written.
+#[derive(Debug, thiserror::Error)]
+enum RegistrationRefusal {
+    #[error(transparent)]
+    ByRegistry(RegistrationError),
+    #[error(transparent)]
+    BySignedDocument(Fault),
+}
+
 enum RegistrationAttempt {
     Registered(AppliedNodeRegistration),
     /// These entries conflict with this node's, so their nodes must be probed first.
@@ -262,10 +271,13 @@ impl NodeRegistrar {
 
         match finished.map_err(|err| hung_fault(&err))? {
             Ok(registered) => Ok(RegistrationAttempt::Registered(registered)),
-            Err(FileUpdateError::Change(RegistrationError::NeedsProbe(entries))) => {
-                Ok(RegistrationAttempt::NeedsProbe(entries))
-            }
-            Err(FileUpdateError::Change(err)) => Err(registration_fault(&err)),
+            Err(FileUpdateError::Change(refusal)) => match refusal {
+                RegistrationRefusal::ByRegistry(RegistrationError::NeedsProbe(entries)) => {
+                    Ok(RegistrationAttempt::NeedsProbe(entries))
+                }
+                RegistrationRefusal::ByRegistry(err) => Err(registration_fault(&err)),
+                RegistrationRefusal::BySignedDocument(fault) => Err(fault),
+            },
             Err(err) => Err(Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err))),
         }
     }
@@ -312,7 +324,7 @@ struct RegistrationProgress {
 }
 
 impl RegistrationJob {
-    fn run(mut self) -> Result<AppliedNodeRegistration, FileUpdateError<RegistrationError>> {
+    fn run(mut self) -> Result<AppliedNodeRegistration, FileUpdateError<RegistrationRefusal>> {
         let options = FileUpdateOptions {
             create_missing: self.may_create_registry(),
             files: self.files,
@@ -360,26 +372,20 @@ impl RegistrationProgress {
         file: &Registry,
         registration: &NodeRegistration,
         verifier: &mut ShareVerifier,
-    ) -> Result<Option<Registry>, RegistrationError> {
+    ) -> Result<Option<Registry>, RegistrationRefusal> {
         let view = verifier.verify_registry(file);
-        let change = register(&view.registry, registration)?;
+        let change = register(&view.registry, registration).map_err(RegistrationRefusal::ByRegistry)?;
+        // Verification may have found a newer signed document, which no longer lets this node write.
+        verifier.require_writable().map_err(RegistrationRefusal::BySignedDocument)?;
 
         // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for this update.
         if change.action != RegistryEntryAction::None {
             self.action = change.action;
         }
 
-        match verifier.sign_registry(&view, change.registry) {
-            // Verification may have found a newer signed document, which no longer lets this node write.
-            Some(next) if verifier.require_writable().is_ok() => {
-                self.latest = next.clone();
-                Ok(Some(next))
-            }
-            _ => {
-                self.latest = view.registry;
-                Ok(None)
-            }
-        }
+        let next = verifier.sign_registry(&view, change.registry);
+        self.latest = next.clone().unwrap_or(view.registry);
+        Ok(next)
     }
 }
 
@@ -691,3 +697,6 @@ fn check_from_change(
         }
     }
 }
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -29,7 +29,7 @@ use serde_json::Value;
 use self::duplicate_id::DuplicateNodeIdDetector;
 use self::verified::{ShareVerifier, VerifiedShareState, no_document_fault};
 use super::BuiltInShare;
-use super::blocking::hung_fault;
+use super::blocking::{hung_fault, run_blocking};
 use super::registry_cache::{RegistryCache, read_cached_record};
 use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
@@ -166,10 +166,12 @@ impl NodeRegistrar {
         registry: &Registry,
         addresses: &NodeAddresses,
     ) -> Result<ComputedNodeRegistration, Fault> {
-        let mut probes = NodeLivenessResults::default();
+        let mut registration = self.registration(addresses).await?;
         for _ in 0..MAX_PROBE_ROUNDS {
-            match register(registry, &self.registration(addresses, probes.clone())) {
-                Err(RegistrationError::NeedsProbe(entries)) => self.probe_entries(entries, &mut probes).await,
+            match register(registry, &registration) {
+                Err(RegistrationError::NeedsProbe(entries)) => {
+                    self.probe_entries(entries, &mut registration.probes).await;
+                }
                 result => return result.map_err(|err| registration_fault(&err)),
             }
         }
@@ -187,11 +189,11 @@ impl NodeRegistrar {
         addresses: &NodeAddresses,
         cached: Option<Arc<Registry>>,
     ) -> Result<AppliedNodeRegistration, Fault> {
-        let mut probes = NodeLivenessResults::default();
+        let mut registration = self.registration(addresses).await?;
         let mut unresponsive = Vec::new();
         for _ in 0..MAX_PROBE_ROUNDS {
-            let registration = self.registration(addresses, probes.clone());
-            match self.try_register(dir, registration, cached.clone()).await? {
+            registration.now = Timestamp::now();
+            match self.try_register(dir, registration.clone(), cached.clone()).await? {
                 RegistrationAttempt::Registered(registered) => {
                     self.duplicate_detector().record_overwritten(
                         unresponsive,
@@ -203,7 +205,7 @@ impl NodeRegistrar {
                 RegistrationAttempt::NeedsProbe(entries) => {
                     let same_id = entries.iter().filter(|entry| entry.id == self.settings.node.as_str());
                     unresponsive.extend(same_id.map(|entry| entry.ip.clone()));
-                    self.probe_entries(entries, &mut probes).await;
+                    self.probe_entries(entries, &mut registration.probes).await;
                 }
             }
         }
@@ -282,10 +284,14 @@ impl NodeRegistrar {
         }
     }
 
-    fn registration(&self, addresses: &NodeAddresses, probes: NodeLivenessResults) -> NodeRegistration {
+    /// Returns this node's registration, before any conflicting entry has been probed.
+    async fn registration(&self, addresses: &NodeAddresses) -> Result<NodeRegistration, Fault> {
+        let settings = Arc::clone(&self.settings);
+        let version_record =
+            run_blocking(move || Ok(downgrade_guard::read_version_record(&settings))).await?;
+
         let listen = self.settings.listen;
-        let version_record = downgrade_guard::read_version_record(&self.settings);
-        NodeRegistration {
+        Ok(NodeRegistration {
             forest: self.settings.forest.clone(),
             node: self.settings.node.clone(),
             address: addresses.address,
@@ -299,8 +305,8 @@ impl NodeRegistrar {
             engine_version: version_record.map(|record| record.newest),
             accepted_downgrade: version_record.and_then(|record| record.accepted),
             now: Timestamp::now(),
-            probes,
-        }
+            probes: NodeLivenessResults::default(),
+        })
     }
 }
 
@@ -612,15 +618,12 @@ async fn check_entry(
             registrar.was_in_sync.fetch_or(change.action == RegistryEntryAction::None, Ordering::Relaxed);
             check_from_change(settings, registry, &change)
         }
-        // Report drift so that the apply notifies the other machine of the conflict too.
-        Err(fault)
-            if fault.reason == Reason::IdConflict
-                && registry::record_clone_address(
-                    registry,
-                    &registrar.registration(addresses, NodeLivenessResults::default()),
-                )
-                .is_some() =>
-        {
+        Err(fault) if fault.reason == Reason::IdConflict => {
+            let registration = registrar.registration(addresses).await?;
+            if registry::record_clone_address(registry, &registration).is_none() {
+                return Err(fault);
+            }
+            // Report drift so that the apply notifies the other machine of the conflict too.
             ReconcileStepSyncStatus::Drifted(fault)
         }
         Err(fault) => return Err(fault),

@@ -32,7 +32,7 @@ impl NodeRegistrar {
         dir: &OpenedShare,
         addresses: &NodeAddresses,
     ) -> Result<(), Fault> {
-        let registration = self.registration(addresses, NodeLivenessResults::default());
+        let registration = self.registration(addresses).await?;
         self.apply_change(dir, move |registry, _| registry::record_clone_address(registry, &registration))
             .await
     }

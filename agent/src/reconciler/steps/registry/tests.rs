@@ -3,10 +3,11 @@ use std::path::Path;
 use forest_core::keys::OperatorKey;
 use forest_core::keys::ca::RootCa;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
+use futures::FutureExt as _;
 
 use super::*;
 use crate::host::node_key;
-use crate::reconciler::steps::deliver_document;
+use crate::reconciler::steps::{DiskThreadQuota, deliver_document};
 
 /// Returns the registrar of the only member of a forest with this `status`. All its files are in `dir`.
 pub(in crate::reconciler::steps) fn member(dir: &Path, status: ForestLifecycleStatus) -> NodeRegistrar {
@@ -45,10 +46,28 @@ async fn registration_fails_if_the_forest_is_being_torn_down_when_its_change_is_
     let registrar = member(dir.path(), ForestLifecycleStatus::Removing);
     let share = registrar.open_dir().await.unwrap();
     let mut verifier = registrar.verifier(&share).await.unwrap();
-    let registration = registrar.registration(&addresses(), NodeLivenessResults::default());
+    let registration = registrar.registration(&addresses()).await.unwrap();
     let mut progress = RegistrationProgress { action: RegistryEntryAction::None, latest: Registry::empty() };
 
     let refusal = progress.compute_change(&Registry::empty(), &registration, &mut verifier).unwrap_err();
 
     assert_eq!(refusal.to_string(), "forest grove is being torn down");
+}
+
+#[tokio::test]
+async fn planning_a_registration_reads_the_state_directory_on_the_disk_thread() {
+    let dir = tempfile::tempdir().unwrap();
+    let registrar = member(dir.path(), ForestLifecycleStatus::Active);
+    let registry = Registry::empty();
+    let addresses = addresses();
+    let quota = DiskThreadQuota::default();
+    let (release, gate) = std::sync::mpsc::channel::<()>();
+    let stalled_read = run_blocking(move || Ok(gate.recv()));
+    assert!(quota.clone().limit(stalled_read).now_or_never().is_none());
+
+    let mut plan = Box::pin(quota.limit(registrar.plan(&registry, &addresses)));
+    assert!(plan.as_mut().now_or_never().is_none());
+
+    drop(release);
+    assert_eq!(plan.await.unwrap().action, RegistryEntryAction::Add);
 }

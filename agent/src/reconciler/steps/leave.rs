@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
-use super::secrets::ClusterRecordStore;
+use super::secrets::{ClusterRecordStore, describe_update};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::host::opened_share::OpenedShare;
@@ -181,18 +181,28 @@ impl NodeLeaveReconcileStep {
         }
     }
 
+    /// Applies `change` to the cluster record. Returns whether anything was written.
     async fn update_cluster_record(
         &self,
         share: &ObservedShare,
         change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
-    ) -> Result<(), Fault> {
-        self.cluster_records.update(share_dir(share)?, change).await.map(drop)
+    ) -> Result<bool, Fault> {
+        self.cluster_records.update(share_dir(share)?, change).await
     }
 
-    /// Records that this node's departure has reached `stage`.
-    async fn advance_to(&self, stage: NodeLeaveStage, share: &ObservedShare) -> Result<(), Fault> {
+    /// Records that this node's departure has reached `stage`. Returns whether anything was written.
+    async fn advance_to(&self, stage: NodeLeaveStage, share: &ObservedShare) -> Result<bool, Fault> {
         let node = self.settings.node.clone();
         self.update_cluster_record(share, move |file| file.advance_leave(&node, stage)).await
+    }
+
+    async fn begin(&self, share: &ObservedShare) -> Result<String, Fault> {
+        self.evacuator.lock().await.reset();
+
+        let node = self.settings.node.clone();
+        let was_written =
+            self.update_cluster_record(share, move |file| file.begin_leave(&node, Timestamp::now())).await?;
+        Ok(describe_update(was_written, "recorded that this node is leaving"))
     }
 
     async fn refuse(
@@ -369,19 +379,12 @@ impl ReconcileStep for NodeLeaveReconcileStep {
             NodeLeaveAction::Refuse(refusal) => {
                 self.refuse(&observed.share, request, &record, &refusal).await
             }
-            NodeLeaveAction::Begin => {
-                self.evacuator.lock().await.reset();
-                self.update_cluster_record(&observed.share, move |file| {
-                    file.begin_leave(&node, Timestamp::now())
-                })
-                .await?;
-                Ok("recorded that this node is leaving".to_owned())
-            }
+            NodeLeaveAction::Begin => self.begin(&observed.share).await,
             NodeLeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
             NodeLeaveAction::RecordStopped => {
                 self.registrar.removal_delay.wait().await;
-                self.advance_to(NodeLeaveStage::Stopped, &observed.share).await?;
-                Ok("recorded that this node's engine has stopped".to_owned())
+                let was_written = self.advance_to(NodeLeaveStage::Stopped, &observed.share).await?;
+                Ok(describe_update(was_written, "recorded that this node's engine has stopped"))
             }
             NodeLeaveAction::PeerRemove(name) => {
                 let SystemAccountEndpoint { address, key, .. } =
@@ -422,3 +425,6 @@ impl ReconcileStep for NodeLeaveReconcileStep {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

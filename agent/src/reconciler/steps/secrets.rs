@@ -283,6 +283,15 @@ impl ClusterRecordStore {
     }
 }
 
+/// Returns the `summary` of an update only if it `was_written`. Another node may have changed the record first.
+pub(super) fn describe_update(was_written: bool, summary: &str) -> String {
+    if was_written {
+        summary.to_owned()
+    } else {
+        "the cluster record has changed since the last check; nothing was written".to_owned()
+    }
+}
+
 fn to_fault(err: &FileReadError) -> Fault {
     Fault::new(err.reason(), format_chain(err))
 }

@@ -19,7 +19,7 @@ use self::decide::{
 };
 use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
-use super::secrets::ClusterRecordStore;
+use super::secrets::{ClusterRecordStore, describe_update};
 use super::server_binary::AuxiliaryServerBinary;
 use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
@@ -254,15 +254,16 @@ impl QuorumWitnessReconcileStep {
         witness_replicas::move_off_witness(gatherer, &replicas_to_move(observed), name, nodes).await
     }
 
+    /// Applies `change` to the cluster record. Returns whether anything was written.
     async fn update_cluster_record(
         &self,
         share: &ObservedShare,
         change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
-    ) -> Result<(), Fault> {
+    ) -> Result<bool, Fault> {
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
         };
-        self.cluster_records.update(dir, change).await.map(drop)
+        self.cluster_records.update(dir, change).await
     }
 }
 
@@ -347,28 +348,37 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
             }
             QuorumWitnessAction::MoveReplicas(name) => self.move_replicas_off_witness(&observed, &name).await,
             QuorumWitnessAction::AssignToSelf => {
-                self.update_cluster_record(&observed.share, move |file| file.assign_witness(&node)).await?;
-                Ok("assigned the witness to this node".to_owned())
+                let was_written = self
+                    .update_cluster_record(&observed.share, move |file| file.assign_witness(&node))
+                    .await?;
+                Ok(describe_update(was_written, "assigned the witness to this node"))
             }
             QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer) => {
-                self.update_cluster_record(&observed.share, move |file| {
-                    file.fall_back_to_witness(&node, bootstrap_peer.as_deref())
-                })
-                .await?;
-                Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
+                let was_written = self
+                    .update_cluster_record(&observed.share, move |file| {
+                        file.fall_back_to_witness(&node, bootstrap_peer.as_deref())
+                    })
+                    .await?;
+                Ok(describe_update(
+                    was_written,
+                    "stopped waiting for a bootstrap peer; bootstrapping with a witness instead",
+                ))
             }
             QuorumWitnessAction::Retire(name) => {
                 let summary = format!("marked witness {name} as retiring");
-                self.update_cluster_record(&observed.share, move |file| file.retire_witness(&name)).await?;
-                Ok(summary)
+                let was_written = self
+                    .update_cluster_record(&observed.share, move |file| file.retire_witness(&name))
+                    .await?;
+                Ok(describe_update(was_written, &summary))
             }
             QuorumWitnessAction::Unassign(name) => {
                 let summary = format!("removed the assignment of witness {name}");
-                self.update_cluster_record(&observed.share, move |file| {
-                    file.unassign_witness(&name).or_else(|| file.clear_leaving_witness(&name))
-                })
-                .await?;
-                Ok(summary)
+                let was_written = self
+                    .update_cluster_record(&observed.share, move |file| {
+                        file.unassign_witness(&name).or_else(|| file.clear_leaving_witness(&name))
+                    })
+                    .await?;
+                Ok(describe_update(was_written, &summary))
             }
             QuorumWitnessAction::Run(assignment) => {
                 self.configure_and_run(&membership, &observed, &assignment).await

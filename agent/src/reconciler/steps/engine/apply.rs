@@ -21,6 +21,7 @@ use crate::membership::start_order::wait_for_route_port;
 use crate::node::{ObservedClusterMember, ObservedShare};
 use crate::reconciler::steps::ReconcileDecision;
 use crate::reconciler::steps::blocking::run_blocking;
+use crate::reconciler::steps::secrets::describe_update;
 use crate::reconciler::steps::server_launch::validate_and_stage;
 use crate::servers::engine::lame_duck;
 use crate::servers::engine::nats_server::NatsServerEngine;
@@ -93,9 +94,10 @@ impl EngineReconcileStep {
                 let nodes = run.expired_grants.clone();
                 let summary = format!("withdrew the unused join slots of {}", nodes.join(", "));
                 self.configure_and_run(*run, action, &observed).await?;
-                self.update_cluster_record(&observed.share, move |file| file.withdraw_granted_slots(&nodes))
+                let was_written = self
+                    .update_cluster_record(&observed.share, move |file| file.withdraw_granted_slots(&nodes))
                     .await?;
-                Ok(summary)
+                Ok(describe_update(was_written, &summary))
             }
             DesiredEngine::Run(run) => self.configure_and_run(*run, action, &observed).await,
         }

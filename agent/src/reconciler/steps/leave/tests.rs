@@ -1,0 +1,21 @@
+use forest_core::signed_document::ForestLifecycleStatus;
+
+use super::*;
+use crate::reconciler::steps::registry::tests::member;
+
+#[tokio::test]
+async fn leave_is_not_reported_as_recorded_if_one_is_already_in_progress() {
+    let dir = tempfile::tempdir().unwrap();
+    let registrar = member(dir.path(), ForestLifecycleStatus::Active);
+    let step = NodeLeaveReconcileStep::new(&registrar, None);
+    let mut observed = ObservedNodeState::default();
+    observed.share.dir = Some(registrar.open_dir().await.unwrap());
+    let founder = registrar.settings.node.clone();
+    let bootstrap = move |file: &ClusterRecordFile| file.bootstrap(&founder, "first", Timestamp::now());
+    step.update_cluster_record(&observed.share, bootstrap).await.unwrap();
+    assert_eq!(step.begin(&observed.share).await.unwrap(), "recorded that this node is leaving");
+
+    let summary = step.begin(&observed.share).await.unwrap();
+
+    assert!(summary.ends_with("nothing was written"), "{summary}");
+}

@@ -331,7 +331,9 @@ fn leaving_fault(message: impl Into<String>) -> Fault {
 fn describe_refusal(refusal: &NodeLeaveRefusal, node: &str) -> (Reason, String) {
     match refusal {
         NodeLeaveRefusal::LastNode => (Reason::LeaveLastNode, format!("{node} is the forest's only node")),
-        NodeLeaveRefusal::NoQuorum { reachable, total: voters, unreachable } => {
+        NodeLeaveRefusal::NoQuorum { reachable, total, unreachable } => {
+            // The leaving node counts as a voter until it is peer-removed, which itself needs the quorum.
+            let voters = total + 1;
             let unreachable = if unreachable.is_empty() {
                 String::new()
             } else {

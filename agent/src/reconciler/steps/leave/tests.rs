@@ -19,3 +19,12 @@ async fn leave_is_not_reported_as_recorded_if_one_is_already_in_progress() {
 
     assert!(summary.ends_with("nothing was written"), "{summary}");
 }
+
+#[test]
+fn quorum_refusal_counts_the_leaving_node_as_a_voter() {
+    let refusal = NodeLeaveRefusal::NoQuorum { reachable: 2, total: 3, unreachable: vec!["n3".to_owned()] };
+
+    let (_, message) = describe_refusal(&refusal, "n4");
+
+    assert!(message.contains("only 2 of 4 voters"), "{message}");
+}

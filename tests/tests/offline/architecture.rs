@@ -68,7 +68,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("engine/nats_server.rs", &["fs::write(file.path()"]),
     ("service_user.rs", &["PASSWD_PATH"]),
     ("steps/secrets.rs", &["BootstrapConsent"]),
-    ("steps/local_files.rs", &["fs::read(&self.path)", "fs::create_dir_all(parent)"]),
+    ("steps/local_files.rs", &["fs::read(&self.path)"]),
     ("backup/temp_server.rs", &["fs::Permissions"]),
 ];
 

@@ -1,7 +1,7 @@
 //! Steps that manage local files: `node-info.json` and the JetStream directory.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
@@ -79,10 +79,8 @@ impl NodeInfoFileReconcileStep {
             return Ok("node-info.json is up to date".to_owned());
         };
 
-        let parent = self.path.parent().unwrap_or(Path::new("/"));
-        std::fs::create_dir_all(parent).map_err(|err| {
-            Fault::new(Reason::NodeInfoWrite, format!("failed to create {}: {err}", parent.display()))
-        })?;
+        create_parent_dirs(&self.path)
+            .map_err(|err| Fault::new(Reason::NodeInfoWrite, format_chain(&err)))?;
         write_atomic(&self.path, text.as_bytes(), 0o644)
             .map_err(|err| Fault::new(Reason::NodeInfoWrite, format_chain(&err)))?;
 
@@ -207,6 +205,9 @@ impl ReconcileStep for DataDirReconcileStep {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::path::Path;
+
     use super::*;
     use crate::reconciler::steps::ErasedReconcileStep;
 
@@ -236,6 +237,23 @@ mod tests {
             summary.ends_with("because it was invalid: expected a JSON object, found a list"),
             "{summary}"
         );
+    }
+
+    #[test]
+    fn new_directory_of_node_info_json_gets_an_explicit_mode() {
+        // A test cannot change the umask, which all threads share. An inherited setgid bit reveals a default mode too.
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o2700)).unwrap();
+        let parent = dir.path().join("etc");
+        let step = NodeInfoFileReconcileStep::new(
+            parent.join("node-info.json"),
+            "grove".parse().unwrap(),
+            "n1".parse().unwrap(),
+        );
+
+        step.write().unwrap();
+
+        assert_eq!(parent.metadata().unwrap().permissions().mode() & 0o7777, 0o755);
     }
 
     #[tokio::test]

@@ -117,6 +117,12 @@ impl ObservedShare {
         self.secrets = sources.map(|(document, record)| Arc::new(ObservedSecrets::new(document, record)));
     }
 
+    /// Returns whether this node is admitted to the forest and knows its cluster record.
+    #[must_use]
+    pub fn is_bootstrapped(&self) -> bool {
+        self.secrets.is_some()
+    }
+
     /// Returns whether both the registry and the cluster record were read recently.
     #[must_use]
     pub fn is_fresh(&self, settings: &AgentSettings) -> bool {

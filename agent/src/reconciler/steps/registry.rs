@@ -141,6 +141,18 @@ impl NodeRegistrar {
         Ok(Box::new(FsRegistryBackend::new(fd, dir.path(), Some(Arc::clone(&self.queue)))))
     }
 
+    /// Runs `work`, which reads or verifies `file`, on the thread that may block on the share.
+    pub(super) async fn run_read<T: Send + 'static>(
+        &self,
+        file: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Fault> {
+        self.read_worker
+            .run(&format!("reading {file}"), READ_TIMEOUT, work)
+            .await
+            .map_err(|err| hung_fault(&err))
+    }
+
     /// Reads the registry without verifying it, and lists the quarantined corrupt copies next to it.
     ///
     /// # Errors
@@ -362,7 +374,8 @@ impl RegistrationJob {
         Ok(AppliedNodeRegistration { action, entry, repair })
     }
 
-    /// On a share the CLI creates the registry, so a missing one there may mean that the directory is wrong.
+    /// The agent creates the registry in a local directory and on the built-in share. On a mounted share the CLI does, so a
+    /// missing one there may mean that the directory is wrong.
     fn may_create_registry(&self) -> bool {
         if self.settings.share.is_none() {
             return true;
@@ -448,6 +461,61 @@ pub struct RegistryEntryReconcileStep {
     pub cache: RegistryCache,
 }
 
+impl RegistryEntryReconcileStep {
+    /// Verifies `file` and adds it to what the node knows. The verifier is handed back, possibly with a newer document.
+    async fn verify(
+        &self,
+        file: Registry,
+        mut verifier: ShareVerifier,
+    ) -> Result<(VerifiedRegistry, ShareVerifier), Fault> {
+        // This restores what is not signed, such as the records of the forests.
+        let repaired = self.cache.registry_with_own_entry().and_then(|cached| file.repaired_from(&cached));
+        let has_lost_keys = repaired.is_some();
+
+        let work = move || {
+            let mut view = verifier.verify_registry(&repaired.unwrap_or(file));
+            view.has_lost_data |= has_lost_keys;
+            view.registry = verifier.remember_registry(&view.registry);
+            (view, verifier)
+        };
+        self.registrar.run_read(&self.registrar.files().file, work).await
+    }
+
+    /// Decides whether a node that has not been removed must write to the registry.
+    async fn compare(
+        &self,
+        view: &VerifiedRegistry,
+        verifier: ShareVerifier,
+        share: &ObservedShare,
+        addresses: &NodeAddresses,
+    ) -> Result<ReconcileStepSyncStatus, Fault> {
+        if share.admitted().is_none() {
+            return Err(no_document_fault());
+        }
+
+        let settings = &self.registrar.settings;
+        let status = if view.needs_repair() && share.is_bootstrapped() {
+            ReconcileStepSyncStatus::Drifted(repair_fault(settings, view))
+        } else {
+            let identity = verifier.document.key.public_key().identity();
+            check_entry(&self.registrar, &view.registry, addresses, identity, share.is_bootstrapped()).await?
+        };
+        if matches!(status, ReconcileStepSyncStatus::Drifted(_)) {
+            verifier.require_writable()?;
+            return Ok(status);
+        }
+
+        if let Some(fault) = tampering_fault(settings, view) {
+            return Err(fault);
+        }
+        // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
+        if let Some(message) = view.describe_unsigned_entries() {
+            return Err(Fault::new(Reason::EntryUnsigned, message));
+        }
+        Ok(status)
+    }
+}
+
 impl ReconcileStep for RegistryEntryReconcileStep {
     type Inputs = (ObservedShare, Option<NodeAddresses>);
 
@@ -456,7 +524,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
     }
 
     async fn check(self, (share, addresses): Self::Inputs) -> ReconcileStepCheckOutcome {
-        let Self { registrar, cache } = self;
+        let registrar = &self.registrar;
         let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
             return Err(Fault::new(
                 Reason::EntryMissing,
@@ -481,64 +549,38 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         let file = match file {
             Ok(file) => file.value,
             Err(err) => {
-                let result = check_from_read_error(&registrar.settings, &err, share.secrets.is_some());
+                let result = check_from_read_error(&registrar.settings, &err, share.is_bootstrapped());
                 return ReconcileStepCheckOutcome::new(result, updates);
             }
         };
 
-        // This restores what is not signed, such as the records of the forests.
-        let repaired = cache.registry_with_own_entry().and_then(|cached| file.repaired_from(&cached));
-        let has_lost_keys = repaired.is_some();
-        let verify = move || {
-            let mut verifier = verifier?;
-            let mut view = verifier.verify_registry(&repaired.unwrap_or(file));
-            view.has_lost_data |= has_lost_keys;
-            view.registry = verifier.remember_registry(&view.registry);
-            Ok((view, verifier))
+        // A node that cannot verify the registry yet still reports the read errors above.
+        let verification = match verifier {
+            Ok(verifier) => self.verify(file, verifier).await,
+            Err(fault) => Err(fault),
         };
-        let (view, verifier) = match registrar.run_read(&registrar.files().file, verify).await {
-            Ok(Ok(verified)) => verified,
-            Ok(Err(fault)) | Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
+        let (view, verifier) = match verification {
+            Ok(parts) => parts,
+            Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
         };
 
         let settings = &registrar.settings;
-        let registry = &view.registry;
-        cache.update(registry.clone());
-        // A former member without a signed tombstone is back as soon as it is admitted again.
-        let is_signed = registry.has_signed_tombstone(&settings.forest, &settings.node);
-        let tombstone = if is_signed { registry.tombstone(&settings.forest, &settings.node) } else { None };
-        let removed_at = cache.removal_time(tombstone.clone()).await;
-        let tampering = tampering_fault(settings, &view);
-        // The plain entries of an open forest stay in the file, so they are reported for exactly as long as they exist.
-        let unsigned =
-            view.describe_unsigned_entries().map(|message| Fault::new(Reason::EntryUnsigned, message));
+        self.cache.update(view.registry.clone());
+        let tombstone = own_signed_tombstone(settings, &view.registry);
+        let removed_at = self.cache.removal_time(tombstone.clone()).await;
+        let observed = ObservedRegistry::new(settings, view.registry.clone(), Some(Instant::now()));
         updates.extend([
-            ObservedStateUpdate::Registry(Arc::new(ObservedRegistry::new(
-                settings,
-                registry.clone(),
-                Some(Instant::now()),
-            ))),
+            ObservedStateUpdate::Registry(Arc::new(observed)),
             ObservedStateUpdate::Removed(removed_at.clone()),
-            ObservedStateUpdate::Tampering(registrar.track_tampering(tampering.clone())),
+            ObservedStateUpdate::Tampering(registrar.track_tampering(tampering_fault(settings, &view))),
         ]);
 
-        let identity = verifier.document.key.public_key().identity();
         let result = match removed_at {
             Some(since) => Err(removal_marker::removed_fault(settings, &since)),
-            None if share.admitted().is_none() => Err(no_document_fault()),
-            None if view.needs_repair() && share.secrets.is_some() => {
-                Ok(ReconcileStepSyncStatus::Drifted(repair_fault(settings, &view)))
-            }
-            None => check_entry(&registrar, registry, &addresses, identity, share.secrets.is_some()).await,
+            None => self.compare(&view, verifier, &share, &addresses).await,
         };
-        let result = result.and_then(|status| match (status, tampering.or(unsigned)) {
-            (ReconcileStepSyncStatus::InSync(_), Some(fault)) => Err(fault),
-            (status @ ReconcileStepSyncStatus::InSync(_), None) => Ok(status),
-            (status, _) => verifier.require_writable().map(|()| status),
-        });
-
         ReconcileStepCheckOutcome::new(result, updates).with_persist(move || {
-            cache.persist(view.registry.render().as_bytes(), tombstone.as_deref());
+            self.cache.persist(view.registry.render().as_bytes(), tombstone.as_deref());
             Ok(Vec::new())
         })
     }
@@ -552,9 +594,10 @@ impl ReconcileStep for RegistryEntryReconcileStep {
                 "the share directory or the node's address is no longer available",
             ));
         };
-        if share.secrets.is_none() {
+        if !share.is_bootstrapped() {
             return registrar.repair(dir).await;
         }
+
         let registered = match registrar.register(dir, &addresses, cached).await {
             Err(fault) if fault.reason == Reason::IdConflict => {
                 registrar.report_clone(dir, &addresses).await?;
@@ -562,6 +605,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             }
             registered => registered?,
         };
+
         let repair_note = registered.repair.map(|repair| format!("; {repair}")).unwrap_or_default();
         Ok(format!(
             "updated this node's entry in {} (action: {}){repair_note}",
@@ -569,6 +613,14 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             registered.action.as_str()
         ))
     }
+}
+
+/// Returns the time of this node's removal. Without a signed tombstone, it is back as soon as it is admitted again.
+fn own_signed_tombstone(settings: &AgentSettings, registry: &Registry) -> Option<String> {
+    if !registry.has_signed_tombstone(&settings.forest, &settings.node) {
+        return None;
+    }
+    registry.tombstone(&settings.forest, &settings.node)
 }
 
 fn tampering_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Option<Fault> {
@@ -658,7 +710,7 @@ fn check_from_read_error(
         let remedy = "wait for the agent to create the registry or restore its last good copy";
         Ok(ReconcileStepSyncStatus::Drifted(fault.with_remedy(remedy)))
     } else if !is_bootstrapped || matches!(err, FileReadError::Unreadable(_)) {
-        // An apply would only report that the secrets are missing, or that it cannot read the file either.
+        // An apply would only report that the cluster record is missing, or that it cannot read the file either.
         Err(fault)
     } else {
         Ok(ReconcileStepSyncStatus::Drifted(fault))

@@ -90,7 +90,10 @@ impl ClusterRecordStore {
     /// Fails if the file is corrupt or unreadable.
     pub async fn read_current(&self, dir: &OpenedShare) -> Result<ClusterRecordFile, Fault> {
         let read = self.read(dir).await?;
-        read.error.map_or(Ok(read.view.record), |err| Err(to_fault(&err)))
+        if let Some(err) = &read.error {
+            return Err(to_fault(err));
+        }
+        Ok(read.view.record)
     }
 
     fn paths(&self) -> SharedFilePaths {
@@ -130,10 +133,12 @@ impl ClusterRecordStore {
             let changed = change(&mut verifier, &view.record)?;
             let document = verifier.document.content();
             let key = StatementKey::Node(&verifier.document.key);
-            Ok(changed
-                .map(|changed| view.sign(changed, document, key))
-                .or_else(|| view.repaired(document, key)))
+            match changed {
+                Some(changed) => Ok(Some(view.sign(changed, document, key))),
+                None => Ok(view.repaired(document, key)),
+            }
         };
+
         let options = FileUpdateOptions { files: self.paths(), create_missing: true, intent: None };
         let outcome = self.registrar.update_file(dir, options, cached, change).await?;
         Ok(matches!(outcome, FileUpdateOutcome::Committed { .. }))

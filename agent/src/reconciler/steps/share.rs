@@ -152,6 +152,7 @@ async fn check_mounted(share: Arc<ShareMountStep>, relative_dir: PathBuf) -> Rec
             return unavailable(result);
         }
     };
+
     match share.open(&relative_dir).await {
         Ok(dir) => {
             let detail = format!(
@@ -178,6 +179,7 @@ async fn check_built_in(share: BuiltInShare, io_worker: Arc<IoWorker>) -> Reconc
                 Fault::new(reason, failure.to_string()).with_public_message(reason.meaning().trim())
             }),
         };
+
     let outcome = match status {
         Ok(detail) => available(detail, OpenedShare::BuiltIn, Some(started_at.elapsed())),
         Err(fault) => unavailable(Err(fault)),
@@ -196,16 +198,20 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCh
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
         _ => ShareDir::open_local(&path).map(Some),
     };
-    match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
-        Ok(Ok(Some(dir))) => available(display_path, OpenedShare::Directory(dir), None),
-        Ok(Ok(None)) => {
+
+    let opened = match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
+        Ok(opened) => opened,
+        Err(err) => return unavailable(Err(hung_fault(&err))),
+    };
+    match opened {
+        Ok(Some(dir)) => available(display_path, OpenedShare::Directory(dir), None),
+        Ok(None) => {
             let fault =
                 Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
             let fault = fault.with_remedy("wait for the agent to create the directory");
             unavailable(Ok(ReconcileStepSyncStatus::Drifted(fault)))
         }
-        Ok(Err(err)) => unavailable(Err(unreadable_fault(&err))),
-        Err(err) => unavailable(Err(hung_fault(&err))),
+        Err(err) => unavailable(Err(unreadable_fault(&err))),
     }
 }
 

@@ -11,11 +11,10 @@ use forest_core::registry::{NodeRegistration, Registry, VerifiedRegistry};
 use forest_shared_file::{RegistryBackend, SharedFile as _};
 use jiff::Timestamp;
 
-use super::{NodeRegistrar, READ_TIMEOUT, read_fault};
+use super::{NodeRegistrar, read_fault};
 use crate::host::opened_share::OpenedShare;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::node::AcceptedDocument;
-use crate::reconciler::steps::blocking::hung_fault;
 use crate::reconciler::steps::registry_cache::{RegistryCache, read_cached_record};
 use crate::reconciler::steps::{run_blocking, stored_document};
 
@@ -45,10 +44,16 @@ pub(in crate::reconciler::steps) struct ShareVerifier {
 impl ShareVerifier {
     pub(in crate::reconciler::steps) fn verify_registry(&mut self, file: &Registry) -> VerifiedRegistry {
         let view = file.verified(self.document.content(), self.registry.as_deref());
-        if view.needs_repair() && self.refresh_document() {
-            return file.verified(self.document.content(), self.registry.as_deref());
+        if !view.needs_repair() {
+            return view;
         }
-        view
+
+        // What looks forged may have been signed by a member that only a newer document lists.
+        let has_newer_document = self.refresh_document();
+        if !has_newer_document {
+            return view;
+        }
+        file.verified(self.document.content(), self.registry.as_deref())
     }
 
     pub(in crate::reconciler::steps) fn verify_record(
@@ -56,9 +61,13 @@ impl ShareVerifier {
         file: &ClusterRecordFile,
     ) -> VerifiedClusterRecord {
         let mut view = file.verified(self.document.content(), self.record.as_deref());
-        if view.problem.is_some() && self.refresh_document() {
-            view = file.verified(self.document.content(), self.record.as_deref());
+        if view.problem.is_some() {
+            let has_newer_document = self.refresh_document();
+            if has_newer_document {
+                view = file.verified(self.document.content(), self.record.as_deref());
+            }
         }
+
         let own_id = || Some(JoinMarkerFile::new(&self.registrar.settings).read()?.bootstrap_id);
         view.with_own_bootstrap_id(self.document.content(), own_id)
     }
@@ -115,6 +124,8 @@ impl ShareVerifier {
         self.record.as_ref()?.signed()
     }
 
+    /// Replaces the known record. No merge is needed: only the check of step `secrets` calls this, its runs never overlap,
+    /// and `view` was verified against the previous record.
     pub(in crate::reconciler::steps) fn remember_record(&self, view: &VerifiedClusterRecord) {
         self.registrar.verified_state().record = Some(Arc::new(view.clone()));
     }
@@ -143,11 +154,19 @@ impl NodeRegistrar {
     /// Records a forgery that was `found`, and returns the one to report.
     pub(in crate::reconciler::steps) fn track_tampering(&self, found: Option<Fault>) -> Option<Fault> {
         let mut state = self.verified_state();
-        let recent = state.tampering.take().filter(|(seen_at, _)| seen_at.elapsed() < TAMPERING_REPORT_TTL);
-        state.tampering = found.map(|fault| (Instant::now(), fault)).or(recent);
-        state.tampering.as_ref().map(|(_, fault)| fault.clone())
+        if let Some(fault) = found {
+            state.tampering = Some((Instant::now(), fault));
+        }
+
+        let (seen_at, fault) = state.tampering.as_ref()?;
+        if seen_at.elapsed() >= TAMPERING_REPORT_TTL {
+            return None;
+        }
+        Some(fault.clone())
     }
 
+    /// Creates a verifier from what is in memory, and takes anything that is missing there from `state_dir`.
+    ///
     /// Fails with `secrets_missing` if the node has no signed document.
     pub(in crate::reconciler::steps) async fn verifier(
         &self,
@@ -155,38 +174,34 @@ impl NodeRegistrar {
     ) -> Result<ShareVerifier, Fault> {
         let backend = self.backend(dir)?;
         let registrar = self.clone();
-        let (document, registry, record) = {
+        let (document, mut registry, mut record) = {
             let state = self.verified_state();
             (state.document.clone(), state.registry.clone(), state.record.clone())
         };
+
+        // A running daemon has everything in memory, and need not wait for the disk thread.
         if let (Some(document), Some(_), Some(_)) = (document.clone(), &registry, &record) {
             return Ok(ShareVerifier { registrar, backend, document, registry, record });
         }
+
         run_blocking(move || {
             let settings = &registrar.settings;
             let document = document.or_else(|| stored_document(settings)).ok_or_else(no_document_fault)?;
             let content = document.content();
-            let registry = registry
-                .or_else(|| Some(Arc::new(RegistryCache::new(settings).registry()?.verified(content, None))));
-            let record = record.or_else(|| {
-                VerifiedClusterRecord::from_own_copy(&read_cached_record(&settings.state_dir)?, content)
-                    .map(Arc::new)
-            });
+
+            if registry.is_none()
+                && let Some(cached) = RegistryCache::new(settings).registry()
+            {
+                registry = Some(Arc::new(cached.verified(content, None)));
+            }
+            if record.is_none()
+                && let Some(cached) = read_cached_record(&settings.state_dir)
+            {
+                record = VerifiedClusterRecord::from_own_copy(&cached, content).map(Arc::new);
+            }
             Ok(ShareVerifier { registrar, backend, document, registry, record })
         })
         .await
-    }
-
-    /// Runs `work`, which reads or verifies `file`, on the thread that may block on the share.
-    pub(in crate::reconciler::steps) async fn run_read<T: Send + 'static>(
-        &self,
-        file: &str,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Fault> {
-        self.read_worker
-            .run(&format!("reading {file}"), READ_TIMEOUT, work)
-            .await
-            .map_err(|err| hung_fault(&err))
     }
 
     /// Reads the registry, and returns what the forest's members have signed.

@@ -29,6 +29,8 @@ pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Upper bound on the number of distinct stages (drift messages and apply results) that a reconcile step goes through
 /// before it is in sync.
 const MAX_STAGES: usize = 24;
+/// Number of successful applies without progress that are repeated at once.
+const MAX_UNDELAYED_ATTEMPTS: u32 = 3;
 
 #[derive(Debug)]
 pub enum ReconcileEvent {
@@ -101,7 +103,8 @@ impl TrackedReconcileStep {
     }
 
     /// Records a stage (a drift message or apply result) of a reconcile step. A new stage counts as progress and resets
-    /// the backoff, so that only a step that repeats itself is delayed.
+    /// the backoff, so that only a step that repeats itself is delayed. Stages are compared only with each other, so
+    /// rewording one changes nothing.
     fn record_stage(&mut self, stage: &str) {
         if self.stages.len() < MAX_STAGES && self.stages.iter().all(|known| known != stage) {
             self.stages.push(stage.to_owned());
@@ -161,7 +164,8 @@ impl ReconcileStateMachine {
         for (index, (step, record)) in self.records.iter_mut().enumerate() {
             // A check or an apply that is running may have missed the change, so the request waits for its end.
             let is_busy = record.is_applying || record.is_checking_out_of_turn || self.cursor == Some(index);
-            if !is_busy && std::mem::take(&mut record.is_check_requested) {
+            if !is_busy && record.is_check_requested {
+                record.is_check_requested = false;
                 record.is_checking_out_of_turn = true;
                 actions.push(ReconcileAction::Check(*step));
             }
@@ -267,8 +271,12 @@ impl ReconcileStateMachine {
                 record.apply_failed = false;
                 record.record_stage(&outcome);
                 record.attempts = record.attempts.saturating_add(1);
-                record.retry_at =
-                    Some(now + if record.attempts > 3 { initial_retry_delay } else { Duration::ZERO });
+                let delay = if record.attempts > MAX_UNDELAYED_ATTEMPTS {
+                    initial_retry_delay
+                } else {
+                    Duration::ZERO
+                };
+                record.retry_at = Some(now + delay);
             }
             Err(fault) => {
                 let reason = fault.reason;
@@ -300,6 +308,7 @@ impl ReconcileStateMachine {
                 let must_wait = self.records[index].1.is_checking_out_of_turn;
                 return if must_wait { Vec::new() } else { vec![ReconcileAction::Check(step)] };
             };
+
             let record = &mut self.records[index].1;
             record.state = ReconcileStepState::Blocked(blocker);
             // Reset the backoff, so that the step is tried as soon as it is unblocked.
@@ -308,6 +317,7 @@ impl ReconcileStateMachine {
             record.checked_at = Some(now);
             index += 1;
         }
+
         self.cursor = None;
         if std::mem::take(&mut self.pass_requested) { self.check_from(0, now) } else { Vec::new() }
     }

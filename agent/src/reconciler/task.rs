@@ -59,6 +59,14 @@ pub struct ReconcilerInbox {
     pub shutdown_requests: ShutdownRequests,
 }
 
+/// When the node's status is published after an event.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Publish {
+    Now,
+    /// Nothing new is known yet, or another event is about to publish it.
+    Later,
+}
+
 /// The reconciler. [`Reconciler::run`] is its main loop.
 pub struct Reconciler {
     settings: Arc<AgentSettings>,
@@ -119,49 +127,16 @@ impl Reconciler {
 
         loop {
             self.adjust_timers(&mut timers);
-            let mut skip_publish = false;
+            let mut publish = Publish::Now;
             tokio::select! {
-                _ = timers.poll.tick() => {
-                    skip_publish = !self.handle_poll_tick(&inbox.registry_changes, timers.is_slow);
-                }
+                _ = timers.poll.tick() => publish = self.handle_poll_tick(&inbox.registry_changes, &timers),
                 change = self.host_changes.next_change(timers.is_slow) => {
                     self.handle_host_change(change, &inbox.registry_changes);
-                    // Nothing is known about the change until a check has read it.
-                    skip_publish = true;
+                    publish = Publish::Later;
                 }
-                _ = timers.heartbeat.tick() => {
-                    self.systemd.ping_watchdog();
-                    // The state is published when the disk check finishes.
-                    skip_publish = self.monitor.start_disk_check();
-                }
-                Some(store) = self.monitor.finish_disk_check() => {
-                    self.update_disk_guard();
-                    self.update_hangs();
-                    if store == StoreDirectory::Changed {
-                        self.reconcile_now();
-                    }
-                    // On an idle node, the probe that started at the same tick is about to publish.
-                    skip_publish = timers.is_slow && self.publisher.status_age() < timers.heartbeat.period() * 3 / 2;
-                }
-                Some(job) = self.steps.next_finished() => match job {
-                    FinishedStepJob::Checked(name, outcome) => {
-                        self.handle_checked(name, outcome);
-                        // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
-                        // publishes if one hangs.
-                        skip_publish = self.steps.machine().is_in_pass();
-                    }
-                    FinishedStepJob::Applied(name, result, duration) => {
-                        self.publisher.record_apply(name, result.is_ok(), duration);
-                        // The crashes of an ingress server with a previous configuration are no reason to back off.
-                        if name == ReconcileStepName::Ingress && result.is_ok() {
-                            self.children.ingress.retry_now();
-                        }
-                        self.steps.record_apply(name, result, &self.observed);
-                        if LOCKOUT_STEPS.contains(&name) && self.observed.applied_document().is_none() {
-                            self.steps.request_check(name, &self.observed);
-                        }
-                    }
-                },
+                _ = timers.heartbeat.tick() => publish = self.handle_heartbeat(),
+                Some(store) = self.monitor.finish_disk_check() => publish = self.handle_disk_check(store, &timers),
+                Some(job) = self.steps.next_finished() => publish = self.handle_finished_job(job),
                 Some(result) = self.diagnoser.next_finished() => {
                     let is_crash_loop = self.status.engine.borrow().crash_loop;
                     if self.diagnoser.record_result(result, is_crash_loop) {
@@ -174,8 +149,7 @@ impl Reconciler {
                 Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
                 Some(()) = inbox.registry_changes.next() => {
                     self.handle_peer_change();
-                    // Nothing is known about the change until a pass has read it.
-                    skip_publish = true;
+                    publish = Publish::Later;
                 }
                 () = self.peer_changes.wait_until_due() => self.reconcile_now(),
                 () = inbox.reconcile_requests.notified() => {
@@ -184,14 +158,7 @@ impl Reconciler {
                     self.reconcile_now();
                 }
                 () = inbox.full_disk_overrides.notified() => self.override_disk_guard(),
-                Some(report) = inbox.probe_results.recv() => match report {
-                    ProberReport::Finished(probe) => self.handle_probe(*probe),
-                    ProberReport::LostPeers(peers) => {
-                        if let Some(probe) = &mut self.last_probe {
-                            probe.update_peers(peers);
-                        }
-                    }
-                },
+                Some(report) = inbox.probe_results.recv() => self.handle_prober_report(report),
                 Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
                 Some(message) = inbox.background_events.recv() => {
                     self.publisher.record_event(EventSubject::Streams, None, &message);
@@ -202,19 +169,75 @@ impl Reconciler {
                 }
                 request = inbox.shutdown_requests.next() => match request {
                     Ok(mode) => return self.shut_down(mode).await,
-                    Err(cause) => {
-                        let message = format!("not reloading: {cause}; the current agent keeps running");
-                        // Record an event, because `systemctl reload` has already returned success.
-                        self.publisher.record_event(EventSubject::Reload, Some(Reason::ReloadRefused), &message);
-                        tracing::error!("{message}");
-                    }
+                    Err(cause) => self.record_refused_reload(&cause),
                 },
             }
 
-            if !skip_publish {
+            if publish == Publish::Now {
                 self.publish();
             }
         }
+    }
+
+    fn handle_heartbeat(&mut self) -> Publish {
+        self.systemd.ping_watchdog();
+
+        // The status is published when the disk check finishes.
+        let has_started = self.monitor.start_disk_check();
+        if has_started { Publish::Later } else { Publish::Now }
+    }
+
+    fn handle_disk_check(&mut self, store: StoreDirectory, timers: &ReconcilerTimers) -> Publish {
+        self.update_disk_guard();
+        self.update_hangs();
+        if store == StoreDirectory::Changed {
+            self.reconcile_now();
+        }
+
+        // On an idle node, the probe that started at the same tick is about to publish.
+        let is_status_recent = self.publisher.status_age() < timers.heartbeat.period() * 3 / 2;
+        if timers.is_slow && is_status_recent { Publish::Later } else { Publish::Now }
+    }
+
+    fn handle_finished_job(&mut self, job: FinishedStepJob) -> Publish {
+        match job {
+            FinishedStepJob::Checked(name, outcome) => {
+                self.handle_checked(name, outcome);
+                // In the middle of a pass, the next check starts at once, and the heartbeat publishes if one hangs.
+                if self.steps.machine().is_in_pass() { Publish::Later } else { Publish::Now }
+            }
+            FinishedStepJob::Applied(name, result, duration) => {
+                self.publisher.record_apply(name, result.is_ok(), duration);
+                // The crashes of an ingress server with a previous configuration are no reason to back off.
+                if name == ReconcileStepName::Ingress && result.is_ok() {
+                    self.children.ingress.retry_now();
+                }
+
+                self.steps.record_apply(name, result, &self.observed);
+                if LOCKOUT_STEPS.contains(&name) && self.observed.applied_document().is_none() {
+                    self.steps.request_check(name, &self.observed);
+                }
+                Publish::Now
+            }
+        }
+    }
+
+    fn handle_prober_report(&mut self, report: ProberReport) {
+        match report {
+            ProberReport::Finished(probe) => self.handle_probe(*probe),
+            ProberReport::LostPeers(peers) => {
+                if let Some(probe) = &mut self.last_probe {
+                    probe.update_peers(peers);
+                }
+            }
+        }
+    }
+
+    /// Records an event, because `systemctl reload` has already returned success.
+    fn record_refused_reload(&self, cause: &anyhow::Error) {
+        let message = format!("not reloading: {cause}; the current agent keeps running");
+        self.publisher.record_event(EventSubject::Reload, Some(Reason::ReloadRefused), &message);
+        tracing::error!("{message}");
     }
 
     /// Reports a panic in `/health` until the agent reloads, and in an event that outlasts the reload.
@@ -229,7 +252,9 @@ impl Reconciler {
     fn handle_host_change(&mut self, change: HostChange, registry_changes: &RegistryChangeReceiver) {
         match change {
             HostChange::Files => {
-                self.handle_poll_tick(registry_changes, true);
+                let now = Instant::now();
+                self.update_idle(now);
+                self.poll(registry_changes, now);
             }
             HostChange::MountsOrNetwork => self.steps.request_pass(ShareAccess::Read, &self.observed),
             // Ports without a password may be open, so this cannot wait for a pass, which may hang on the share. The
@@ -279,18 +304,33 @@ impl Reconciler {
         }
     }
 
-    /// Handles a tick of the poll timer, which `is_slow` if it already ticks at the idle rate. Returns whether a
-    /// reconcile pass was due.
-    fn handle_poll_tick(&mut self, registry_changes: &RegistryChangeReceiver, is_slow: bool) -> bool {
+    fn handle_poll_tick(
+        &mut self,
+        registry_changes: &RegistryChangeReceiver,
+        timers: &ReconcilerTimers,
+    ) -> Publish {
         let now = Instant::now();
+        self.update_idle(now);
+
+        // A slow timer already ticks at the idle rate, so none of its ticks is skipped.
+        if !timers.is_slow {
+            let is_due = self.schedule.activity.try_start_poll(self.settings.poll_interval, now);
+            if !is_due {
+                return Publish::Later;
+            }
+        }
+        self.poll(registry_changes, now)
+    }
+
+    fn update_idle(&mut self, now: Instant) {
         if self.steps.machine().first_out_of_sync().is_some() || self.observed.engine.pid().is_none() {
             self.schedule.activity.record_activity(now);
         }
         self.set_idle(self.schedule.activity.is_idle(now));
-        if !is_slow && !self.schedule.activity.try_start_poll(self.settings.poll_interval, now) {
-            return false;
-        }
+    }
 
+    /// Starts a pass, or only confirms the last one if nothing that the steps read has changed.
+    fn poll(&mut self, registry_changes: &RegistryChangeReceiver, now: Instant) -> Publish {
         let is_host_unchanged = self.is_forest_settled && self.host_changes.is_unchanged(now);
         // The watcher does not notice when a quarantined file is deleted, and a pass in progress may hang on the share.
         let is_registry_unchanged = self.observed.share.quarantined_files.is_empty()
@@ -312,12 +352,12 @@ impl Reconciler {
         }
         let PeriodicWork::Pass(share_access) = work else {
             self.steps.confirm_unchanged(&self.observed);
-            return false;
+            return Publish::Later;
         };
 
         self.diagnoser.recheck_port_in_use(&self.status.engine.borrow());
         self.steps.request_pass(share_access, &self.observed);
-        true
+        Publish::Now
     }
 
     /// Publishes the idle state, so that the prober slows down too.
@@ -488,17 +528,21 @@ impl Reconciler {
             // Determine the kind of process before any step learns that it responds.
             self.handle_engine_status();
         }
+
         let ObservedNodeState { share, nimsforest, .. } = &mut self.observed;
-        let is_healthy =
-            nimsforest.merge_probe(&self.settings, share, probe.pid, probe.nimsforest_health.clone())
-                && probe.is_engine_healthy();
+        let is_nimsforest_healthy =
+            nimsforest.merge_probe(&self.settings, share, probe.pid, probe.nimsforest_health.clone());
+        let is_healthy = is_nimsforest_healthy && probe.is_engine_healthy();
+
         // A leaving engine exits before its supervisor is asked to stop it, and must not be restarted in that window.
         let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         let is_staying = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
         self.children.engine.report_health(is_healthy && is_staying);
+
         let client_address = self.observed.nimsforest.client_address(&self.settings, &self.observed.engine);
         self.monitor.record_probe(&probe, client_address);
         self.update_hangs();
+
         // Steps wait for changes such as a new leader or a member becoming current.
         let previous = &self.observed.cluster.view;
         let has_leader_changed = previous.reported_leader != probe.view.reported_leader
@@ -511,6 +555,7 @@ impl Reconciler {
         } else if !is_healthy || probe.has_connectivity_problem() {
             self.schedule.activity.record_activity(Instant::now());
         }
+
         self.is_forest_settled = probe.is_settled(&self.settings, &self.observed.share);
         self.last_probe = Some(probe);
     }

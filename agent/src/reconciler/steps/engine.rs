@@ -113,11 +113,35 @@ impl EngineReconcileStep {
         observed: &ObservedClusterMember,
         id_conflict: Option<Fault>,
     ) -> Result<EngineComparison, Fault> {
-        let desired = id_conflict
-            .map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
+        let desired = match id_conflict {
+            Some(fault) => DesiredEngine::IdConflict(fault),
+            None => self.desired_state(observed)?,
+        };
         let inputs = self.collect_inputs(observed, &desired)?;
         let (decision, updates) = decide(&inputs, &desired, &self.state());
         Ok(EngineComparison { desired, decision, updates })
+    }
+
+    /// Fails if the engine or the witness runs with options that only a restart can bring up to date.
+    async fn require_current_options(
+        &self,
+        store: Option<RunningEngineStore>,
+        observed: &ObservedClusterMember,
+    ) -> Result<(), Fault> {
+        let settings = Arc::clone(&self.settings);
+        let is_witness_running = observed.witness.pid.is_some();
+        run_blocking(move || {
+            if let Some(store) = store
+                && let Some(fault) = store.restart_needed_fault(&settings)
+            {
+                return Err(fault);
+            }
+            if is_witness_running && let Some(fault) = server_options::witness_restart_fault(&settings) {
+                return Err(fault);
+            }
+            Ok(())
+        })
+        .await
     }
 
     /// Persists a fact about the engine, such as its version, for later runs of the agent.
@@ -147,19 +171,8 @@ impl ReconcileStep for EngineReconcileStep {
         let step = self.clone();
         let observed_copy = observed.clone();
         let store = RunningEngineStore::observe(&self.settings, &observed);
-        let comparison = run_blocking(move || {
-            let restart_needed =
-                store.and_then(|store| store.restart_needed_fault(&step.settings)).or_else(|| {
-                    observed_copy
-                        .witness
-                        .pid
-                        .and_then(|_| server_options::witness_restart_fault(&step.settings))
-                });
-            Ok((restart_needed, step.compare(&observed_copy, id_conflict)))
-        })
-        .await;
-        let (restart_needed, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));
-        let (result, updates) = match comparison {
+        let comparison = run_blocking(move || step.compare(&observed_copy, id_conflict)).await;
+        let (mut result, updates) = match comparison {
             Ok(EngineComparison { decision, updates, .. }) => (decision.into(), updates),
             Err(fault) => (Err(fault), Vec::new()),
         };
@@ -168,10 +181,9 @@ impl ReconcileStep for EngineReconcileStep {
             observed.engine.pid().is_some() && observed.cluster.view.responding_pid == observed.engine.pid();
         let is_config_loaded = is_responding && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)));
         // Report changed store options last, so that they do not hold up a reload.
-        let result = match restart_needed {
-            Some(fault) if is_config_loaded => Err(fault),
-            _ => result,
-        };
+        if is_config_loaded && let Err(fault) = self.require_current_options(store, &observed).await {
+            result = Err(fault);
+        }
 
         let config_state = server_options::config_state(&result, is_responding);
         let config_progress = config_state.and_then(|state| observed.share.server_config_progress(state));

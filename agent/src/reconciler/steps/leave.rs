@@ -88,7 +88,8 @@ impl NodeLeaveReconcileStep {
         }
     }
 
-    fn pending_work(&self, observed: &ObservedClusterMember) -> PendingNodeLeaveWork {
+    /// Returns the pending work, and starts or clears the timer that defers a refusal for lack of quorum. Blocks.
+    fn plan_and_track_quorum(&self, observed: &ObservedClusterMember) -> PendingNodeLeaveWork {
         let request = self.request_file.read().filter(|request| request.state == NodeLeaveStatus::Requested);
         if observed.share.removed_at.is_some() {
             return match request {
@@ -141,7 +142,7 @@ impl NodeLeaveReconcileStep {
 
     fn compare(&self, observed: &ObservedClusterMember) -> Result<ReconcileStepSyncStatus, Fault> {
         let pending = |message: &str| Ok(ReconcileStepSyncStatus::Drifted(leaving_fault(message)));
-        let (action, record) = match self.pending_work(observed) {
+        let (action, record) = match self.plan_and_track_quorum(observed) {
             PendingNodeLeaveWork::Nothing(cause) => {
                 return Ok(ReconcileStepSyncStatus::InSync(cause.to_owned()));
             }
@@ -215,6 +216,7 @@ impl NodeLeaveReconcileStep {
         let Some(mut request) = request else {
             return Ok("this node was not asked to leave the forest".to_owned());
         };
+
         let (reason, mut message) = describe_refusal(refusal, self.settings.node.as_str());
         if *refusal == NodeLeaveRefusal::LastNode {
             request.lost = self.evacuator.lock().await.stream_names().await.unwrap_or_default();
@@ -225,12 +227,15 @@ impl NodeLeaveReconcileStep {
                 );
             }
         }
-        (request.state, request.reason, request.message) =
-            (NodeLeaveStatus::Refused, Some(reason.into()), message.clone());
+
         if record.leaving.is_some() {
             let node = self.settings.node.clone();
             self.update_cluster_record(share, move |file| file.cancel_leave(&node)).await?;
         }
+
+        request.state = NodeLeaveStatus::Refused;
+        request.reason = Some(reason.into());
+        request.message.clone_from(&message);
         self.save_request(request).await?;
         Ok(format!("refused to leave the forest: {message}"))
     }
@@ -279,6 +284,31 @@ impl NodeLeaveReconcileStep {
         Ok(summary)
     }
 
+    /// Removes the server `name` from the meta group.
+    async fn peer_remove(&self, observed: &ObservedClusterMember, name: &str) -> Result<String, Fault> {
+        let SystemAccountEndpoint { address, key, .. } =
+            observed.system_account_endpoint(&self.settings).ok_or_else(|| {
+                Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
+            })?;
+        let to_fault = |err: NatsServerRequestError| Fault::new(Reason::Leaving, err.to_string());
+        let client = self
+            .client
+            .lock()
+            .await
+            .get_or_connect(address, Some(&key), OPERATION_REQUEST_TIMEOUT)
+            .await
+            .map_err(to_fault)?;
+
+        let Some(group) = &observed.cluster.view.meta_group else {
+            return Err(leaving_fault(NodeLeaveWaitReason::MetaLeader.to_string()));
+        };
+        self.remover
+            .remove(&client, name, &group.leader, OPERATION_REQUEST_TIMEOUT)
+            .await
+            .map_err(to_fault)?;
+        Ok(format!("peer-removed {name} from the meta group"))
+    }
+
     async fn save_request(&self, request: NodeLeaveRequest) -> Result<(), Fault> {
         let file = self.request_file.clone();
         run_blocking(move || file.save(&request)).await
@@ -298,7 +328,7 @@ impl NodeLeaveReconcileStep {
 }
 
 /// Turns a refusal to leave the forest for lack of quorum into a wait until it has lasted for the timeout.
-/// `quorum_short_since` tracks when it began. Pure.
+/// Sets `quorum_short_since` when it begins, and clears it when it ends.
 fn defer_quorum_refusal(
     action: NodeLeaveAction,
     quorum_short_since: &mut Option<Instant>,
@@ -362,7 +392,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
     async fn apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
         let step = self.clone();
         let observed_copy = observed.clone();
-        let work = run_blocking(move || Ok(step.pending_work(&observed_copy))).await?;
+        let work = run_blocking(move || Ok(step.plan_and_track_quorum(&observed_copy))).await?;
         let (action, request, record) = match work {
             PendingNodeLeaveWork::Nothing(cause) => return Ok(cause.to_owned()),
             PendingNodeLeaveWork::FinishAfterEngineStops => {
@@ -388,27 +418,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
                 let was_written = self.advance_to(NodeLeaveStage::Stopped, &observed.share).await?;
                 Ok(describe_update(was_written, "recorded that this node's engine has stopped"))
             }
-            NodeLeaveAction::PeerRemove(name) => {
-                let SystemAccountEndpoint { address, key, .. } =
-                    observed.system_account_endpoint(&self.settings).ok_or_else(|| {
-                        Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
-                    })?;
-                let to_fault = |err: NatsServerRequestError| Fault::new(Reason::Leaving, err.to_string());
-                let client = self
-                    .client
-                    .lock()
-                    .await
-                    .get_or_connect(address, Some(&key), OPERATION_REQUEST_TIMEOUT)
-                    .await
-                    .map_err(to_fault)?;
-
-                let leader = observed.cluster.view.meta_group.as_ref().map_or("", |group| &group.leader);
-                self.remover
-                    .remove(&client, &name, leader, OPERATION_REQUEST_TIMEOUT)
-                    .await
-                    .map_err(to_fault)?;
-                Ok(format!("peer-removed {name} from the meta group"))
-            }
+            NodeLeaveAction::PeerRemove(name) => self.peer_remove(&observed, &name).await,
             NodeLeaveAction::WriteTombstone(departed) => {
                 let id = parse_node_id(&departed)?;
                 let remove_entry = move |registry: &_, accepted: &AcceptedDocument| {

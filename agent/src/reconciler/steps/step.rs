@@ -114,7 +114,7 @@ impl ReconcileStepCheckOutcome {
 }
 
 /// A reconcile step. Both check and apply are idempotent, and a check writes nothing. [`ReconcileStepName`] lists the steps,
-/// their order and their dependencies.
+/// and [`dependencies_of`] says which ones each of them needs.
 pub trait ReconcileStep: Clone + Send + Sync + 'static {
     /// The part of the observed state that the step reads. It has no access to the rest.
     type Inputs;

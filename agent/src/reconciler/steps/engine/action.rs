@@ -2,11 +2,12 @@
 
 use super::restart::PendingEngineRestart;
 
-/// The action to take on the running engine process once the configuration is ready.
+/// What an apply does with the engine process.
 #[derive(Clone)]
 pub(super) enum EngineProcessAction {
-    /// Leave the engine process running.
-    KeepRunning,
+    /// Do only what the desired state says: run the engine, stop it, or take a join slot. The other actions come on top of
+    /// running it.
+    FollowDesiredState,
     /// Make this server load the staged configuration.
     Reload(u32),
     /// Restart the engine process.

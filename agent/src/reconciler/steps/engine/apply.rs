@@ -114,11 +114,12 @@ impl EngineReconcileStep {
         let nodes = observed.share.peers().node_ids();
         let group = observed.cluster.view.meta_group.clone();
         let keeps_process =
-            matches!(action, EngineProcessAction::KeepRunning | EngineProcessAction::Reload(..));
+            matches!(action, EngineProcessAction::FollowDesiredState | EngineProcessAction::Reload(..));
         let configure = self.configure_and_run(run, action, observed);
         let release = self.update_cluster_record(&observed.share, move |file| {
             complete_join(file, &node, &nodes, group.as_ref())
         });
+
         // The release never comes first, so that an unwritable share does not keep the engine from its peers. Other nodes
         // need not wait for a reload, but the slot also keeps them from restarting together with this one.
         let (configured, released) =
@@ -163,7 +164,7 @@ impl EngineReconcileStep {
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
 
         match action {
-            EngineProcessAction::KeepRunning => {
+            EngineProcessAction::FollowDesiredState => {
                 Ok(format!("running the engine with config {}", spec.config_path.display()))
             }
             EngineProcessAction::Reload(pid) => {
@@ -203,6 +204,7 @@ impl EngineReconcileStep {
         {
             return Err(fault);
         }
+
         if let Some((bootstrap_id, phase)) = &run.join_marker {
             JoinMarkerFile::new(&self.settings).write_phase(bootstrap_id, *phase)?;
         }

@@ -123,7 +123,7 @@ pub(super) fn decide(
 ) -> (ReconcileDecision<EngineProcessAction>, Vec<EngineFactToPersist>) {
     let child = inputs.child;
     let drifted = |reason, message: &str| {
-        ReconcileDecision::Pending(Fault::new(reason, message), EngineProcessAction::KeepRunning)
+        ReconcileDecision::Pending(Fault::new(reason, message), EngineProcessAction::FollowDesiredState)
     };
 
     // Persist the version as early as possible, because it keeps older servers off the store.
@@ -144,11 +144,11 @@ pub(super) fn decide(
             ReconcileDecision::Waiting(fault.clone())
         }
         DesiredEngine::IdConflict(fault) => {
-            ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
+            ReconcileDecision::Pending(fault.clone(), EngineProcessAction::FollowDesiredState)
         }
         // Send an explicit stop, because the supervisor would otherwise restart the engine.
         DesiredEngine::DoNotStart(fault) if state.requested_spec().is_some() && child.pid.is_none() => {
-            ReconcileDecision::Pending(fault.clone(), EngineProcessAction::KeepRunning)
+            ReconcileDecision::Pending(fault.clone(), EngineProcessAction::FollowDesiredState)
         }
         DesiredEngine::DoNotStart(fault) => ReconcileDecision::Waiting(fault.clone()),
         DesiredEngine::AcquireJoinSlot(..) | DesiredEngine::BecomeBootstrapPeer => {
@@ -196,7 +196,7 @@ fn decide_run(
     let action = if let ReconcileDecision::Pending(_, action) = process_decision {
         action
     } else {
-        EngineProcessAction::KeepRunning
+        EngineProcessAction::FollowDesiredState
     };
     ReconcileDecision::Pending(Fault::new(Reason::EngineStarting, drift), action)
 }

@@ -23,17 +23,33 @@ pub struct NodeLeaveInputs<'a> {
     pub record: &'a SharedClusterRecord,
     /// Whether `record` and `nodes` were read from the share recently.
     pub is_fresh: bool,
-    /// `Some(force)` if this node was asked to leave the forest. `Some(true)` accepts data loss.
-    pub requested_force: Option<bool>,
+    /// How this node was asked to leave the forest, if it was.
+    pub request: Option<NodeLeaveMode>,
     /// The meta group, as reported by its leader.
     pub group: Option<&'a MetaGroup>,
     /// Whether the local engine or ingress server is running.
     pub is_serving: bool,
     /// Whether the leaving node still has a registry entry or has no tombstone yet.
-    pub is_registered: bool,
-    /// Whether this node can send system account requests, in a cluster where not every node can (NimsForest). Any node
-    /// that can then performs the peer-remove. `None` in other clusters.
-    pub has_system_access: Option<bool>,
+    pub needs_tombstone: bool,
+    pub system_access: SystemAccountAccess,
+}
+
+/// Whether a leave may lose data or the quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeLeaveMode {
+    Safe,
+    Forced,
+}
+
+/// Which nodes can send system account requests, and can therefore perform a peer-remove.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SystemAccountAccess {
+    /// Every node can, so they agree on one.
+    EveryNode,
+    /// Only some can (NimsForest), and this is one of them.
+    ThisNode,
+    /// Only some can, and this is not one of them.
+    OtherNodes,
 }
 
 /// The next action in removing a node from the forest.
@@ -111,7 +127,7 @@ pub fn next_leave_action(inputs: &NodeLeaveInputs<'_>) -> NodeLeaveAction {
         None => plan_begin(inputs),
         Some(leaving) if leaving.node == inputs.local_node => plan_own_leave(inputs, leaving),
         Some(leaving) => match plan_peer_removal(inputs, leaving) {
-            NodeLeaveAction::Nothing if inputs.requested_force.is_some() => {
+            NodeLeaveAction::Nothing if inputs.request.is_some() => {
                 NodeLeaveAction::Wait(NodeLeaveWaitReason::OtherNode(leaving.node.clone()))
             }
             action => action,
@@ -120,7 +136,7 @@ pub fn next_leave_action(inputs: &NodeLeaveInputs<'_>) -> NodeLeaveAction {
 }
 
 fn plan_begin(inputs: &NodeLeaveInputs<'_>) -> NodeLeaveAction {
-    let Some(force) = inputs.requested_force else {
+    let Some(mode) = inputs.request else {
         return NodeLeaveAction::Nothing;
     };
     if !inputs.is_fresh {
@@ -130,7 +146,7 @@ fn plan_begin(inputs: &NodeLeaveInputs<'_>) -> NodeLeaveAction {
         return NodeLeaveAction::Wait(NodeLeaveWaitReason::OtherNode(slot.node.clone()));
     }
     match check_refusal(inputs, &other_nodes(inputs)) {
-        Some(refusal) if !force => NodeLeaveAction::Refuse(refusal),
+        Some(refusal) if mode == NodeLeaveMode::Safe => NodeLeaveAction::Refuse(refusal),
         _ => NodeLeaveAction::Begin,
     }
 }
@@ -174,7 +190,7 @@ fn plan_own_leave(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> NodeLe
         NodeLeaveStage::Stopping => NodeLeaveAction::RecordStopped,
         // A forced leave may leave no node that is able to remove this one, so it writes its own tombstone.
         NodeLeaveStage::Stopped
-            if inputs.is_fresh && inputs.is_registered && must_write_own_tombstone(inputs, &remaining) =>
+            if inputs.is_fresh && inputs.needs_tombstone && must_write_own_tombstone(inputs, &remaining) =>
         {
             NodeLeaveAction::WriteTombstone(leaving.node.clone())
         }
@@ -186,7 +202,7 @@ fn plan_own_leave(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> NodeLe
 }
 
 fn must_write_own_tombstone(inputs: &NodeLeaveInputs<'_>, remaining: &BTreeSet<String>) -> bool {
-    remaining.is_empty() || inputs.requested_force == Some(true)
+    remaining.is_empty() || inputs.request == Some(NodeLeaveMode::Forced)
 }
 
 fn plan_moving_stage(
@@ -194,7 +210,7 @@ fn plan_moving_stage(
     leaving: &LeavingNode,
     remaining: &BTreeSet<String>,
 ) -> NodeLeaveAction {
-    let force = inputs.requested_force == Some(true);
+    let force = inputs.request == Some(NodeLeaveMode::Forced);
     if force && (inputs.group.is_none() || check_refusal(inputs, remaining).is_some()) {
         return NodeLeaveAction::Evacuate;
     }
@@ -228,9 +244,11 @@ fn plan_peer_removal(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> Nod
         return NodeLeaveAction::Nothing;
     };
 
-    let is_responsible = inputs
-        .has_system_access
-        .unwrap_or_else(|| is_removal_coordinator(local_node, record, group, &remaining));
+    let is_responsible = match inputs.system_access {
+        SystemAccountAccess::EveryNode => is_removal_coordinator(local_node, record, group, &remaining),
+        SystemAccountAccess::ThisNode => true,
+        SystemAccountAccess::OtherNodes => false,
+    };
     if !is_responsible {
         return NodeLeaveAction::Nothing;
     }
@@ -253,7 +271,7 @@ fn plan_peer_removal(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> Nod
     let mut voters = names.filter(|name| group.has_member(name) && !is_replacement(name));
     match voters.next() {
         Some(name) => NodeLeaveAction::PeerRemove(name.clone()),
-        None if inputs.is_registered => NodeLeaveAction::WriteTombstone(leaving.node.clone()),
+        None if inputs.needs_tombstone => NodeLeaveAction::WriteTombstone(leaving.node.clone()),
         None => NodeLeaveAction::ClearLeave(leaving.node.clone()),
     }
 }

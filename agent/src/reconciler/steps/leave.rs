@@ -24,7 +24,8 @@ use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::evacuate::{StreamEvacuationProgress, StreamEvacuator};
 use crate::membership::leave::plan::{
-    NodeLeaveAction, NodeLeaveInputs, NodeLeaveRefusal, NodeLeaveWaitReason, next_leave_action,
+    NodeLeaveAction, NodeLeaveInputs, NodeLeaveMode, NodeLeaveRefusal, NodeLeaveWaitReason,
+    SystemAccountAccess, next_leave_action,
 };
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::membership::plan::remaining_nodes;
@@ -109,7 +110,7 @@ impl NodeLeaveReconcileStep {
         };
 
         let nodes = observed.share.peers().node_ids();
-        let is_registered = record.leaving.as_ref().is_some_and(|leaving| {
+        let needs_tombstone = record.leaving.as_ref().is_some_and(|leaving| {
             let id = leaving.node.parse::<NodeId>();
             let has_entry = last_read
                 .registry
@@ -123,21 +124,29 @@ impl NodeLeaveReconcileStep {
             nodes: &nodes,
             record: &record,
             is_fresh: observed.share.is_fresh(&self.settings),
-            requested_force: request.as_ref().map(|request| request.force),
+            request: request
+                .as_ref()
+                .map(|request| if request.force { NodeLeaveMode::Forced } else { NodeLeaveMode::Safe }),
             group: observed.cluster.view.meta_group.as_ref(),
             is_serving: observed.engine.process.active || observed.ingress.pid.is_some(),
-            is_registered,
-            has_system_access: if EngineProperties::of(&self.settings).has_system_user {
-                None
-            } else {
-                Some(observed.system_account_endpoint(&self.settings).is_some())
-            },
+            needs_tombstone,
+            system_access: self.system_access(observed),
         };
 
         let mut quorum_short_since = self.quorum_short_since.lock().unwrap_or_else(PoisonError::into_inner);
         let action =
             defer_quorum_refusal(next_leave_action(&inputs), &mut quorum_short_since, Instant::now());
         PendingNodeLeaveWork::FollowPlan(Box::new(PlannedNodeLeaveAction { action, request, record }))
+    }
+
+    fn system_access(&self, observed: &ObservedClusterMember) -> SystemAccountAccess {
+        if EngineProperties::of(&self.settings).has_system_user {
+            SystemAccountAccess::EveryNode
+        } else if observed.system_account_endpoint(&self.settings).is_some() {
+            SystemAccountAccess::ThisNode
+        } else {
+            SystemAccountAccess::OtherNodes
+        }
     }
 
     fn compare(&self, observed: &ObservedClusterMember) -> Result<ReconcileStepSyncStatus, Fault> {

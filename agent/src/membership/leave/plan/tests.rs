@@ -29,7 +29,7 @@ fn plan_for(
     nodes: usize,
     file: &ClusterRecordFile,
     group: Option<&MetaGroup>,
-    requested_force: Option<bool>,
+    request: Option<NodeLeaveMode>,
 ) -> NodeLeaveAction {
     let nodes = names(nodes);
     let record = file.record().unwrap();
@@ -38,11 +38,11 @@ fn plan_for(
         nodes: &nodes,
         record,
         is_fresh: true,
-        requested_force,
+        request,
         group,
         is_serving: true,
-        is_registered: true,
-        has_system_access: None,
+        needs_tombstone: true,
+        system_access: SystemAccountAccess::EveryNode,
     })
 }
 
@@ -51,22 +51,25 @@ fn leaving_the_cluster_is_refused_for_the_last_node_or_without_quorum_unless_for
     let file = bootstrapped_file();
     let alone = group("n1", &[("n1", true), ("w-n1-1", true)]);
     assert_eq!(
-        plan_for("n1", 1, &file, Some(&alone), Some(false)),
+        plan_for("n1", 1, &file, Some(&alone), Some(NodeLeaveMode::Safe)),
         NodeLeaveAction::Refuse(NodeLeaveRefusal::LastNode)
     );
-    assert_eq!(plan_for("n1", 1, &file, Some(&alone), Some(true)), NodeLeaveAction::Begin);
+    assert_eq!(plan_for("n1", 1, &file, Some(&alone), Some(NodeLeaveMode::Forced)), NodeLeaveAction::Begin);
     let no_witness = file.unassign_witness("w-n1-1").unwrap();
     let three = group("n1", &[("n1", true), ("n2", true), ("n3", false)]);
     let refusal = NodeLeaveRefusal::NoQuorum { reachable: 2, total: 3, unreachable: vec!["n3".to_owned()] };
-    assert_eq!(plan_for("n1", 3, &no_witness, Some(&three), Some(false)), NodeLeaveAction::Refuse(refusal));
-    let action = plan_for("n1", 3, &no_witness, None, Some(false));
+    assert_eq!(
+        plan_for("n1", 3, &no_witness, Some(&three), Some(NodeLeaveMode::Safe)),
+        NodeLeaveAction::Refuse(refusal)
+    );
+    let action = plan_for("n1", 3, &no_witness, None, Some(NodeLeaveMode::Safe));
     assert!(
         matches!(action, NodeLeaveAction::Refuse(NodeLeaveRefusal::NoQuorum { reachable: 0, .. })),
         "{action:?}"
     );
     let five = [("n1", true), ("n2", true), ("n3", true), ("n4", true), ("n5", false)];
     assert_eq!(
-        plan_for("n1", 5, &no_witness, Some(&group("n1", &five)), Some(false)),
+        plan_for("n1", 5, &no_witness, Some(&group("n1", &five)), Some(NodeLeaveMode::Safe)),
         NodeLeaveAction::Begin,
         "a quorum remains"
     );
@@ -77,21 +80,24 @@ fn quorum_witness_moves_to_a_remaining_node_before_streams_move_off_a_leaving_no
     let leaving = bootstrapped_file().begin_leave(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let two = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true)]);
     assert_eq!(
-        plan_for("n1", 2, &leaving, Some(&two), Some(false)),
+        plan_for("n1", 2, &leaving, Some(&two), Some(NodeLeaveMode::Safe)),
         NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness)
     );
     let reassigned = leaving.assign_witness(&"n2".parse().unwrap()).unwrap();
     assert_eq!(
-        plan_for("n1", 2, &reassigned, Some(&two), Some(false)),
+        plan_for("n1", 2, &reassigned, Some(&two), Some(NodeLeaveMode::Safe)),
         NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness)
     );
     let four = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true), ("w-n2-2", true)]);
     assert_eq!(
-        plan_for("n1", 2, &reassigned, Some(&four), Some(false)),
+        plan_for("n1", 2, &reassigned, Some(&four), Some(NodeLeaveMode::Safe)),
         NodeLeaveAction::Wait(NodeLeaveWaitReason::LocalWitnessRemoval("w-n1-1".to_owned()))
     );
     let witness_removed = reassigned.clear_leaving_witness("w-n1-1").unwrap();
-    assert_eq!(plan_for("n1", 2, &witness_removed, Some(&four), Some(false)), NodeLeaveAction::Evacuate);
+    assert_eq!(
+        plan_for("n1", 2, &witness_removed, Some(&four), Some(NodeLeaveMode::Safe)),
+        NodeLeaveAction::Evacuate
+    );
 }
 
 #[test]
@@ -292,17 +298,17 @@ impl ForestPropertyTestModel {
     fn apply_leave_plan(&mut self, local_node: &str) {
         let record = self.file.record().unwrap().clone();
         let group = self.group();
-        let is_registered = self.nodes.contains(&self.leaving_node) || !self.has_tombstone;
+        let needs_tombstone = self.nodes.contains(&self.leaving_node) || !self.has_tombstone;
         let inputs = NodeLeaveInputs {
             local_node,
             nodes: &self.nodes,
             record: &record,
             is_fresh: true,
-            requested_force: (local_node == self.leaving_node).then_some(false),
+            request: (local_node == self.leaving_node).then_some(NodeLeaveMode::Safe),
             group: group.as_ref(),
             is_serving: self.up.contains(local_node),
-            is_registered,
-            has_system_access: None,
+            needs_tombstone,
+            system_access: SystemAccountAccess::EveryNode,
         };
         let id = local_node.parse().unwrap();
         match next_leave_action(&inputs) {

@@ -69,7 +69,8 @@ pub async fn run_event_writer(
 
 async fn write_events(path: PathBuf, events: &AgentEventLog) -> anyhow::Result<()> {
     let text = serde_json::to_vec(&events.all())?;
-    Ok(tokio::task::spawn_blocking(move || write_atomic_unsynced(&path, &text, 0o600)).await??)
+    let written = tokio::task::spawn_blocking(move || write_atomic_unsynced(&path, &text, 0o600)).await?;
+    Ok(written?)
 }
 
 #[cfg(test)]

@@ -721,6 +721,7 @@ fn check_from_read_error(
 pub fn read_fault(settings: &AgentSettings, err: &FileReadError) -> Fault {
     let mut message = format_chain(err);
     let path = settings.registry.display().to_string();
+    // Only some errors name the file, and it should be named once.
     if !message.contains(&path) {
         message = format!("{path}: {message}");
     }

@@ -42,6 +42,7 @@ pub(super) fn verify(
     known: Option<&AcceptedDocument>,
     file: &SignedForestDocument,
 ) -> Result<TrustedDocument, DocumentRejection> {
+    // The keys in agent.yaml take precedence over those that an earlier document has pinned.
     let pins = match known {
         _ if !settings.operator.keys.is_empty() => &settings.operator,
         Some(known) if known.document.file() == file => return Ok(TrustedDocument::clone(&known.document)),

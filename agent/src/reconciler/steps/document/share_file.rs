@@ -70,8 +70,10 @@ impl NodeRegistrar {
         let files = signed_document::document_paths(&self.settings.forest);
         let file: SignedForestDocument =
             forest_shared_file::read(backend, &SystemClock, &self.timeouts, &files).ok()?.value;
-        (file != *known.document.file())
-            .then(|| trust::accept(&self.settings, &known.key, Some(known), &file).ok())?
+        if file == *known.document.file() {
+            return None;
+        }
+        trust::accept(&self.settings, &known.key, Some(known), &file).ok()
     }
 
     /// Reads the signed document.

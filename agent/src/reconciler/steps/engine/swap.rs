@@ -80,18 +80,18 @@ pub(super) fn next_action(
     }
 
     let wait_with = |message: &str| ReconcileDecision::Waiting(fault(message));
-    Some(match runs.next_start_at() {
-        Some(retry_at) if retry_at > now => {
-            wait_with(&format!("retrying NimsForest in {} s", (retry_at - now).as_secs() + 1))
-        }
-        _ if !inputs.is_jetstream_ready => {
-            wait_with("waiting for the standby nats-server to be ready before starting NimsForest")
-        }
-        _ => ReconcileDecision::Pending(
-            fault("NimsForest has not replaced the standby nats-server yet"),
-            EngineProcessAction::SwitchToNimsforest(pid),
-        ),
-    })
+    if let Some(retry_at) = runs.next_start_at()
+        && retry_at > now
+    {
+        return Some(wait_with(&format!("retrying NimsForest in {} s", (retry_at - now).as_secs() + 1)));
+    }
+    if !inputs.is_jetstream_ready {
+        return Some(wait_with("waiting for the standby nats-server to be ready before starting NimsForest"));
+    }
+    Some(ReconcileDecision::Pending(
+        fault("NimsForest has not replaced the standby nats-server yet"),
+        EngineProcessAction::SwitchToNimsforest(pid),
+    ))
 }
 
 impl EngineReconcileStep {

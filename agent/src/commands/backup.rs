@@ -237,15 +237,18 @@ async fn take_safety_backup(
             format!("no stream was replaced, because the live streams could not be backed up first: {cause}");
         Fault::new(Reason::SafetyBackupFailed, message)
     };
+
     let request = backup_request(settings, document, streams, cancel)?;
     let backup = match request.write_to_target(&BackupMode::BeforeRestore(restored.clone())).await {
         Err(fault) if !cancel.is_cancelled() => return Err(failure(fault.message)),
         result => result?.ok_or_else(interrupted_fault)?.backup,
     };
+
     let omitted: Vec<_> = backup.failed.iter().chain(&backup.skipped).map(ToString::to_string).collect();
     if !omitted.is_empty() {
         return Err(failure(format_name_list(&omitted)));
     }
+
     RpcCaller::notify(&RpcMessage::Warning(format!(
         "the streams that are replaced are in backup {}",
         backup.id
@@ -291,6 +294,7 @@ pub(super) fn verify_snapshots(
     let VerifySnapshots { snapshots, server_binary, scratch_dir } = request;
     let open_file = file_opener(None, caller);
     let source = &EncryptedSnapshots::new(snapshots, open_file);
+
     let mut records = Vec::new();
     let mut results = Vec::new();
     for snapshot in source.snapshots {
@@ -305,6 +309,7 @@ pub(super) fn verify_snapshots(
             Err(fault) => return Err(fault.into()),
         }
     }
+
     let verify = data::verify_snapshots(server_binary, scratch_dir, &records, source, &send_progress);
     results.extend(run_cancellable(&caller.cancel, verify)?);
     Ok(results)

@@ -300,6 +300,7 @@ async fn validate_server_config(settings: &AgentSettings, binary: &Path) -> Resu
     let cached = steps::cached_secrets(settings);
     let (signed, variables) = cached.map(|cached| (cached.server_config, cached.env)).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, &signed, &variables)?;
+
     let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));
     let dir = tempfile::tempdir().map_err(|err| to_fault(&err))?;
     let config = NatsServerConfigInputs {
@@ -319,6 +320,7 @@ async fn validate_server_config(settings: &AgentSettings, binary: &Path) -> Resu
     let launch_spec =
         ServerLaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
     launch_spec.write()?;
+
     nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await?;
     nats_server::check_options(&options, binary, ConfiguredServer::Engine).await
 }

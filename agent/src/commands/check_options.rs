@@ -15,6 +15,7 @@ pub(super) fn perform(
 ) -> Result<CheckOptionsOutput, AgentCliCommandError> {
     let variables = steps::cached_secrets(settings).map(|cached| cached.env).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, config, &variables)?;
+
     let engine = configured_engine(settings);
     if engine.properties().reads_generated_config {
         let binary = &settings.engine.binary;
@@ -24,6 +25,7 @@ pub(super) fn perform(
             nats_server::check_options(&options, binary, ConfiguredServer::Witness),
         ))??;
     }
+
     let store =
         JetStreamStoreOptions::for_section(settings, &settings.engine.jetstream.or(config.jetstream))?;
     Ok(CheckOptionsOutput {

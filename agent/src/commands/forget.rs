@@ -122,6 +122,7 @@ fn render(output: &ForgetOutput, already_removed: bool) -> String {
     if already_removed {
         return format!("{node} has already been removed from forest {forest}");
     }
+
     let rescued = if output.rescued { "restored the quorum; " } else { "" };
     let mut lines = vec![format!("{rescued}removed {node} from the meta group and from forest {forest}")];
     if !output.scaled_down.is_empty() {
@@ -294,6 +295,7 @@ impl ForgetDeadNodeCommand<'_> {
             Some((monitor.routez(address).await.ok()?, meta.map_or(0, |meta| meta.cluster_size)))
         };
         let (routez, voters) = read.await.unwrap_or_default();
+
         let runs = |node: &str| {
             self.request.compromised
                 || node == self.settings.node.as_str()
@@ -302,6 +304,7 @@ impl ForgetDeadNodeCommand<'_> {
         let entries = registry.entries(&self.settings.forest);
         let survivors =
             entries.iter().filter(|entry| !self.names.contains(&entry.id) && runs(&entry.id)).count();
+
         // The witness that a departure has started may not have become a voter yet.
         let nodes: BTreeSet<_> = entries.iter().map(|entry| &entry.id).chain(&self.names).collect();
         let has_witness = self.takes_over_departure()
@@ -310,6 +313,7 @@ impl ForgetDeadNodeCommand<'_> {
                 .witness
                 .as_ref()
                 .is_some_and(|witness| !self.names.contains(&witness.node) && runs(&witness.name));
+
         let votes = survivors + usize::from(has_witness);
         MetaVoters::of_reported_size(votes, voters)
     }
@@ -339,9 +343,11 @@ impl ForgetDeadNodeCommand<'_> {
             let group = &stream.replication;
             group.leader.is_none() && group.running_replicas() * 2 > group.replicas.len()
         };
+
         let inventory = self.inventory().await?;
         let goal = ReplicaGoal { awaits_server_removal: true, ..ReplicaGoal::default() }
             .avoiding(self.names.iter().map(String::as_str));
+
         let affected = inventory.streams.iter().filter(|stream| {
             let group = &stream.replication;
             // A leader that has restarted since the node died does not know its name.
@@ -355,6 +361,7 @@ impl ForgetDeadNodeCommand<'_> {
                 && (self.can_change(stream) || is_electing(stream))
                 && (has_narrow_consumer || stream.has_sources())
         });
+
         let goals: ReplicaGoals = affected.map(|stream| (stream.name.clone(), goal.clone())).collect();
         if !goals.is_empty() {
             self.ensure_mover(mover).await?.reach(&goals, |_, _| {}).await?;

@@ -29,12 +29,14 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs)
              (docs/guides/hand-made.md)",
         ));
     }
+
     let pins = OperatorPins {
         keys: args.key.clone(),
         instance: args.instance.clone(),
         min_counter: args.min_counter,
     };
     let output = perform(settings, &common.config, &pins)?;
+
     let PinOutput { node_id: node, keys, .. } = &output;
     if common.json {
         print_json(&output);
@@ -75,6 +77,7 @@ async fn apply(
     // The lock is in this directory, which does not exist before the agent's first start.
     atomic_file::create_trusted_dir(&settings.state_dir)?;
     let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
+
     let text =
         forest_basics::yaml::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
     let edited = with_pins(&text, config, pins).ok_or_else(|| {
@@ -84,6 +87,7 @@ async fn apply(
             .with_next("set `operator` there by hand, and reload the agent")
     })?;
     upgrade::rewrite_config(config, &edited)?;
+
     match call_daemon::<()>(settings, ControlRequest::Reload).await {
         // A stopped agent reads the file when it starts.
         Err(fault) if fault.reason != Reason::NoAgent => Err(fault.into()),

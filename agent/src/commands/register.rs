@@ -80,19 +80,23 @@ async fn register(
     let dir = registrar.open_dir().await.map_err(to_command_error)?;
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
+
     let registry = registrar.read_verified(&dir).await.ok();
     let AddressChoice { addresses, explanation: address_explanation } =
         NodeAddressSelectionStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
+
     create_trusted_dir(&settings.state_dir)?;
     registrar.follow(
         &SignedDocumentStore::new(registrar.clone()).ensure_admitted(&dir).await.map_err(to_command_error)?,
     );
+
     // Bootstrap the cluster record before the first entry is written, because any node that sees an entry relies on
     // that record.
     let cluster_records = ClusterRecordStore::new(registrar.clone());
     if !cluster_records.read_current(&dir).await.is_ok_and(|current| current.record().is_some()) {
         cluster_records.ensure_bootstrapped(&dir).await?;
     }
+
     let registration =
         registrar.register(&dir, &addresses, RegistryCache::new(settings).registry_with_own_entry()).await?;
     Ok(RegisterNodeOutput {

@@ -105,14 +105,18 @@ impl RemountShareCommand<'_> {
                  password_file manually";
             self.config_file_error("edit", message)
         })?;
+
         print_diagnostic(&format!("testing access to {} as user {}", account.source, account.username));
         self.test_account(&new, &account.password).await?;
+
         // Write the password first, so that after a crash both the old and the new `agent.yaml` name a working account.
         write_password(&password_file, &account.password)?;
         upgrade::rewrite_config(self.config, &edited_yaml)?;
+
         print_diagnostic("remounting the share");
         replace_mount(&new).await?;
         call_daemon::<()>(self.settings, ControlRequest::Reload).await?;
+
         if self.share.password_file != new.password_file {
             // A leftover file does little harm, because the old password will not be valid for long.
             let _ = fs::remove_file(&self.share.password_file);
@@ -161,12 +165,14 @@ impl RemountShareCommand<'_> {
             password_file: password_file.clone(),
             ..new.clone()
         };
+
         let step = ShareMountStep::new(share);
         step.detach_all().await?;
         let result = match step.apply().await {
             Ok(_) => self.check_registry_has_forest(&mountpoint).await,
             Err(fault) => Err(fault.into()),
         };
+
         let _ = fs::remove_file(&password_file);
         step.detach_all().await?;
         let _ = fs::remove_dir(&mountpoint);
@@ -223,6 +229,7 @@ fn rewrite_share_account(text: &str, account: &Remount, password_file: &Path) ->
     let values =
         [("source:", &account.source), ("username:", &account.username), ("password_file:", &password_file)];
     let has_password_file = text.lines().any(|line| line.trim_start().starts_with("password_file:"));
+
     let mut in_share = false;
     let mut lines = Vec::new();
     for line in text.lines() {

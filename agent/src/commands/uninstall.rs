@@ -74,6 +74,7 @@ pub(super) fn run(
         print_json(&output);
         return Ok(ExitCode::SUCCESS);
     }
+
     for item in &output.removed {
         print(&format!("removed {item}"));
     }
@@ -167,16 +168,19 @@ fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
     let units = names.map(|name| (name, Path::new(UNIT_DIR).join(name)));
     let units: Vec<_> = units.filter(|(_, path)| path.exists()).collect();
     let has_systemd = Path::new(SYSTEMD_RUNTIME_DIR).is_dir();
+
     for (name, path) in &units {
         if has_systemd {
             systemctl(&["disable", "--now", "--quiet", name])?;
         }
         report.delete(path);
     }
+
     report.delete(Path::new(SYSUSERS_CONFIG_PATH));
     for (path, _) in security_updates::CONFIG_FILES {
         report.delete(Path::new(path));
     }
+
     if has_systemd && !units.is_empty() {
         systemctl(&["daemon-reload"])?;
     }
@@ -199,6 +203,7 @@ async fn stop_orphaned_children(
         AgentCliCommandError::new(Reason::AlreadyRunning, format!("{message}: {}", format_chain(&err)))
             .with_next("stop that agent and run this command again")
     })?;
+
     let env = environment.child_env.clone();
     let factory = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?
         .with_log_filter(server_log_filter());

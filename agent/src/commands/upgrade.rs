@@ -302,6 +302,7 @@ impl NodeBinariesUpgradeCommand<'_> {
             let remedy = format!("run `{} upgrade …` instead", daemon_path.display());
             return Err(Fault::new(Reason::AgentStart, message).with_remedy(remedy).into());
         }
+
         print_diagnostic(&format!("fetching {}", redact_url(&download.url)));
         let staged = target.with_added_extension("new");
         download_to(download, &staged).await?;
@@ -329,14 +330,17 @@ impl NodeBinariesUpgradeCommand<'_> {
                  engine.binary; then run `forest-agent restart`";
             AgentCliCommandError::from(Fault::new(Reason::NotSupported, message).with_remedy(remedy))
         };
+
         let current = self.settings.engine.download.as_ref().ok_or_else(manual_edit_error)?;
         if current == download {
             return Ok(None);
         }
+
         let text = fs::read_to_string(path).map_err(|err| file_error("read", path, &err))?;
         let edited_yaml = text
             .replace(current.url.as_str(), download.url.as_str())
             .replace(&current.sha256.to_string(), &download.sha256.to_string());
+
         let mut desired = self.settings.clone();
         desired.engine.download = Some(download.clone());
         // The text replacement must not change any other setting.
@@ -396,6 +400,7 @@ async fn download_to(
     let Some(source) = file_path(&download.url) else {
         return Ok(fetch_http(download, target, DownloadLimits::default()).await?);
     };
+
     let limits = DownloadLimits::default();
     let download = download.clone();
     let target = target.to_owned();
@@ -404,6 +409,7 @@ async fn download_to(
     let to_fault = move |cause: String| {
         Fault::new(Reason::DownloadFailed, format!("failed to copy {source_name}: {cause}"))
     };
+
     let to_open_fault = to_fault.clone();
     let result = spawn_blocking(move || {
         let mut file = open_configured(&source).map_err(|err| to_open_fault(err.to_string()))?;

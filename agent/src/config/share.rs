@@ -56,12 +56,14 @@ fn parse_mountpoint(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
 fn parse_source(field: &ConfigField<'_>) -> Result<(String, String), ConfigProblem> {
     let invalid =
         |message: &str| field.problem(message, "use the form //host/share or //host/share/directory");
+
     let text = field.text()?;
     if text.contains('\\') {
         return Err(invalid("the share path contains backslashes"));
     }
     let rest =
         text.strip_prefix("//").ok_or_else(|| invalid("the share path does not begin with two slashes"))?;
+
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let path = path.strip_suffix('/').unwrap_or(path);
     if host.contains('@') {
@@ -73,6 +75,7 @@ fn parse_source(field: &ConfigField<'_>) -> Result<(String, String), ConfigProbl
     if path.split('/').any(|part| matches!(part, "" | "." | "..")) {
         return Err(invalid("the share path has an empty component, `.` or `..`"));
     }
+
     let host =
         parse_host(host).ok_or_else(|| invalid("the share path has no valid host name or IP address"))?;
     Ok((host, path.to_owned()))

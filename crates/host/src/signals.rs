@@ -64,10 +64,12 @@ impl BlockedSignals {
     pub fn listen(&self, requests: mpsc::UnboundedSender<StopOrReloadSignal>) -> io::Result<SignalListener> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let queue = AsyncFd::new(SignalFd::with_flags(&self.mask, flags)?)?;
+
         // These handlers receive the signals that arrive while a child process is being spawned.
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut hangup = signal(SignalKind::hangup())?;
+
         let stop = Arc::clone(&self.stop_requested);
         Ok(SignalListener(tokio::spawn(async move {
             let err = loop {

@@ -43,6 +43,7 @@ pub fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptFileErr
             bytes.len()
         )));
     }
+
     let mut value_count = 0;
     let mut in_string = false;
     let mut is_escaped = false;
@@ -55,6 +56,7 @@ pub fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptFileErr
             _ => {}
         }
     }
+
     if value_count > max_values {
         return Err(CorruptFileError(format!(
             "too large: {value_count} values exceed the limit of {max_values}"

@@ -190,6 +190,7 @@ impl FsRegistryBackend {
             return Ok(());
         };
         let actual = stat_of(staged)?;
+
         if (actual.st_uid, actual.st_gid) != (desired.st_uid, desired.st_gid) {
             let user = Uid::from_raw(desired.st_uid);
             let group = Gid::from_raw(desired.st_gid);
@@ -199,6 +200,7 @@ impl FsRegistryBackend {
                 tracing::debug!(%err, target, "failed to preserve a replaced registry file's owner and group");
             }
         }
+
         let mode = Mode::from(desired.st_mode);
         if Mode::from(actual.st_mode) != mode
             && let Err(err) = rustix::fs::chmodat(&self.dir, staged, mode, AtFlags::empty())

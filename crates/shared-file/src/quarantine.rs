@@ -85,6 +85,7 @@ pub(super) fn quarantine(
             return Ok(name);
         }
     }
+
     // Write to a temporary name and rename, so that a quarantine file is never partial.
     let staged = format!("{QUARANTINE_TEMP_PREFIX}{}", new_nonce());
     cx.backend.write_new(&staged, bytes)?;

@@ -39,6 +39,7 @@ impl ControlOperation {
         let started_at = Instant::now();
         let mut advanced_at = started_at;
         let mut seen_applies = 0;
+
         loop {
             let request = self.run_blocking(|settings| LeaveRequestFile::new(settings).try_read()).await?;
             let request = request.filter(|request| request.request == request_id).ok_or_else(|| {
@@ -48,6 +49,7 @@ impl ControlOperation {
             if request.state != NodeLeaveStatus::Requested {
                 return self.run_blocking(|settings| Ok(confirm_evacuation(settings, request))).await;
             }
+
             stage = stage.max(self.recorded_leave_stage());
             let description = self.describe_leave_stage(stage, started_at.elapsed());
             let applies =
@@ -59,6 +61,7 @@ impl ControlOperation {
                 let message = format!("the leave is blocked ({description}), and continues when it can");
                 return Err(Fault::new(Reason::Leaving, message).with_remedy(STATUS_REMEDY));
             }
+
             self.note(description);
             self.next_status().await;
         }

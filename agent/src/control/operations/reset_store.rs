@@ -63,11 +63,13 @@ impl ControlOperation {
             );
             return Err(Fault::new(Reason::FounderLost, message));
         }
+
         if !self.announce_store_loss().await {
             self.note(
                 "the share is unavailable, so the other nodes will report the emptied streams as rolled back",
             );
         }
+
         self.with_store_identity(NodeStoreIdentityChecker::accept_loss).await?;
         self.wake_reconciler();
         self.note("starting the node with an empty store");
@@ -97,6 +99,7 @@ impl ControlOperation {
 async fn find_lost_streams(settings: &AgentSettings, accepted_at: Timestamp) -> Result<Vec<String>, Fault> {
     let to_error = |err: &dyn std::error::Error| Fault::new(Reason::NatsUnreachable, format_chain(err));
     let monitor = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT).map_err(|err| to_error(&err))?;
+
     let mut lost_streams = Vec::new();
     let mut stable_polls = 0;
     let poller = Poller::without_timeout(Duration::from_secs(1));

@@ -100,6 +100,7 @@ impl ControlOperation {
             }
             result => result?,
         }
+
         output_leaders::hand_over_before_stop(&self.daemon.settings, &self.daemon.observed).await;
         restarts.gate.open(&DataSafetyPlan::default(), is_rollback).await?;
         Ok(())

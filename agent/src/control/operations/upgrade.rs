@@ -103,6 +103,7 @@ impl ControlOperation {
         if tokio::time::timeout(timeout, installed).await.is_ok() {
             return Ok(());
         }
+
         let message = format!(
             "the agent did not install {} within {} s: {}",
             self.daemon.settings.engine.binary.display(),

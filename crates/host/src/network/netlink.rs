@@ -201,6 +201,7 @@ fn parse_link_kind(info: &NlaBuffer<'_>) -> Option<String> {
 /// Parses a netlink address message. Its header is `struct ifaddrmsg`: family, prefix length, flags, scope, index.
 fn parse_address(message: &[u8]) -> Option<InterfaceAddress> {
     let (header, attributes) = message.split_at_checked(8)?;
+
     let mut flags = u32::from(header[2]);
     let mut created_at = 0;
     let mut local = None;
@@ -217,6 +218,7 @@ fn parse_address(message: &[u8]) -> Option<InterfaceAddress> {
             _ => {}
         }
     }
+
     let address = NodeAddress::try_from(local.or(address)?).ok()?;
     Some(InterfaceAddress {
         address,

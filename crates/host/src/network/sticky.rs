@@ -100,6 +100,7 @@ impl StickyAddressSelector {
                 "the node's address is currently unavailable; waiting for it to return",
             ));
         }
+
         if let Some(fallback) = self.fallback
             && matches!(address_status(network, fallback), CurrentAddressStatus::Valid)
         {
@@ -112,6 +113,7 @@ impl StickyAddressSelector {
                 &format!("fallback address, because the node's address {current} is unavailable"),
             ));
         }
+
         let choice = select_best(network)?;
         self.fallback = Some(choice.address);
         Ok(choice)

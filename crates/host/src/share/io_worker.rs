@@ -106,6 +106,7 @@ impl IoWorker {
         let since = Instant::now();
         let running = RunningIoJob { description: description.to_owned(), since, deadline: since + max_wait };
         let queue_guard = self.acquire_queue_lock(&running).await?;
+
         let (sender, result) = oneshot::channel();
         let slot = Arc::clone(&self.running);
         *lock(&slot) = Some(running.clone());
@@ -117,6 +118,7 @@ impl IoWorker {
             *lock(&slot) = None;
             drop(queue_guard);
         }))?;
+
         match timeout_at(running.deadline, result).await {
             Ok(Ok(Ok(value))) => Ok(value),
             Ok(Ok(Err(panic))) => Err(panic_error(description, panic.as_ref())),
@@ -156,6 +158,7 @@ impl IoWorker {
             },
             None => job,
         };
+
         let (jobs, receiver) = mpsc::sync_channel::<BlockingJob>(1);
         let spawn_result = thread::Builder::new().name(self.name.clone()).spawn(move || {
             for job in receiver {
@@ -167,6 +170,7 @@ impl IoWorker {
             let worker = self.name.clone();
             return Err(IoWorkerError::SpawnFailed { worker, source });
         }
+
         // The send cannot fail, because the new thread holds the receiver.
         drop(jobs.send(job));
         *thread = Some(jobs);

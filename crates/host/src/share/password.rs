@@ -21,6 +21,7 @@ pub(super) fn read(path: &Path) -> Result<Secret, Fault> {
         let message = format!("the share's password file {} {problem}", path.display());
         Fault::new(Reason::SharePasswordFile, message)
     };
+
     let text = read_secret_file(path, MAX_PASSWORD_BYTES + 3).map_err(|err| match err {
         SecretFileError::Missing => {
             fault("is missing: create it with mode 0600 and write the password to it")
@@ -29,6 +30,7 @@ pub(super) fn read(path: &Path) -> Result<Secret, Fault> {
     })?;
     let line = text.expose().strip_suffix('\n').unwrap_or(text.expose());
     let line = line.strip_suffix('\r').unwrap_or(line);
+
     if line.is_empty() {
         return Err(fault("is empty: write the password to it"));
     }

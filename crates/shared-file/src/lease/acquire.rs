@@ -141,6 +141,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
         if is_abandoned(nonce) {
             return true;
         }
+
         let cx = self.cx;
         let now = cx.clock.boottime();
         let previous = self.observed.take().filter(|observed| observed.nonce == nonce);
@@ -149,6 +150,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
             since: now,
             holder: None,
         }));
+
         if observed.holder.is_none() {
             match ignore_not_found(cx.retry_read(|| cx.backend.read(&join(LEASE_DIR, nonce)))) {
                 Ok(None) => return false,
@@ -158,6 +160,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
                 Err(err) => tracing::debug!(%err, "failed to read the holder of the registry lease"),
             }
         }
+
         let owner = observed.holder.as_ref().and_then(|holder| holder.owner.as_ref());
         let has_exited = owner.is_some_and(|owner| owner.has_exited(cx.owner));
         has_exited || cx.clock.boottime().saturating_sub(observed.since) >= cx.timeouts.stale_after
@@ -227,6 +230,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
             prepared_at: now,
             requested_at: now,
         };
+
         let create_files = || {
             let dir = prepared.dir();
             cx.backend.mkdir(&dir)?;

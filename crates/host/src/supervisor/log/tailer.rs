@@ -267,14 +267,17 @@ impl LogTailer {
                 break;
             }
         }
+
         let is_copy_incomplete = copied.as_ref().is_ok_and(|end| *end < self.file.offset);
         if is_copy_incomplete && self.file.len()? < 2 * self.limits.max_file_bytes {
             return Ok(());
         }
+
         let result = copied.and_then(|_| self.file.shift_rotated_files(self.limits.max_files));
         self.catch_up()?;
         let len = self.file.len()?;
         self.skip_to(len);
+
         // Truncate even if the copy failed, so that the log stops growing on a full disk.
         self.file.truncate()?;
         self.record_growth(len);
@@ -300,10 +303,12 @@ impl LogTailer {
         let now = Instant::now();
         self.outputs.report_suppressed(now, &self.file.path);
         let flood = self.flood_detector.record(new_bytes, now);
+
         let hold_time = self.limits.flood_hold_time;
         let expired =
             self.outputs.recurring_line.take_if(|(_, read_at)| now.duration_since(*read_at) >= hold_time);
         let changed = std::mem::take(&mut self.outputs.changed) || expired.is_some();
+
         self.state.send_if_modified(|state| {
             if changed {
                 state.tail = self.outputs.tail.iter().cloned().collect();
@@ -314,6 +319,7 @@ impl LogTailer {
             let was_flooding = std::mem::replace(&mut state.is_flooding, flood);
             changed || was_flooding != flood
         });
+
         if now.duration_since(self.last_save.1) >= POSITION_SAVE_INTERVAL {
             self.save_position()?;
         }

@@ -142,6 +142,7 @@ impl TailedLog {
         if new_bytes > 0 {
             self.last_activity = now;
         }
+
         let is_silent =
             new_bytes == 0 && !self.error_logged && self.tailer.as_ref().is_some_and(LogTailer::is_settled);
         let interval = if is_subscribed && is_silent {

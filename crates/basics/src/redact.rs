@@ -1,6 +1,7 @@
 //! Redacts secrets from text. The agent and morpheus pass every log line that they show through a [`Redactor`], which
 //! knows the forest's secret values and also masks the passwords of URLs.
 
+use std::ops::Range;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use crate::secret::{Secret, URL_SAFE_CHARS};
@@ -32,9 +33,19 @@ impl Redactor {
     pub fn redact(&self, line: &[u8]) -> Option<String> {
         let secrets = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let original = String::from_utf8_lossy(line);
-        let matching = secrets.iter().filter(|value| original.contains(value.expose()));
-        let text = matching.fold(original.to_string(), |text, value| text.replace(value.expose(), "***"));
-        Some(mask_url_passwords(&text)).filter(|text| *text != original)
+
+        let mut text = original.to_string();
+        for secret in secrets.iter() {
+            if original.contains(secret.expose()) {
+                text = text.replace(secret.expose(), "***");
+            }
+        }
+        let text = mask_url_passwords(&text);
+
+        if text == original {
+            return None;
+        }
+        Some(text)
     }
 }
 
@@ -48,24 +59,35 @@ pub fn mask_url_passwords(text: &str) -> String {
     while let Some(at) = rest.find(SCHEME_END) {
         let (before, url) = rest.split_at(at + SCHEME_END.len());
         output.push_str(before);
-        let authority = url.find(|char: char| char.is_whitespace() || "/\"'<>,".contains(char));
-        let authority = &url[..authority.unwrap_or(url.len())];
-        let (login, has_password) = match authority.rfind('@') {
-            Some(at) => (&authority[..at], true),
-            // A line that was truncated before the host may end with part of a password.
-            None => (authority, authority.len() == url.len()),
-        };
-        match login.split_once(':') {
-            Some((user, rest)) if has_password && (login != authority || is_partial_password(rest)) => {
-                output.push_str(user);
-                output.push_str(":***");
-            }
-            _ => output.push_str(login),
+        rest = url;
+
+        if let Some(password) = find_password(url) {
+            output.push_str(&url[..password.start]);
+            output.push_str("***");
+            rest = &url[password.end..];
         }
-        rest = &url[login.len()..];
     }
     output.push_str(rest);
     output
+}
+
+/// Returns the position of the password in `url`, which is all the text that follows a `://`.
+fn find_password(url: &str) -> Option<Range<usize>> {
+    // A comma or an apostrophe often follows a URL, but both are also legal in a password (RFC 3986, section 3.2.1).
+    let authority = url.split(|char: char| char.is_whitespace() || "/\"<>".contains(char)).next()?;
+
+    if let Some((login, _host)) = authority.rsplit_once('@') {
+        let start = login.find(':')? + 1;
+        return Some(start..login.len());
+    }
+
+    // A line that was truncated before the host may end with part of a password.
+    let start = authority.find(':')? + 1;
+    let ends_the_text = authority.len() == url.len();
+    if ends_the_text && is_partial_password(&authority[start..]) {
+        return Some(start..authority.len());
+    }
+    None
 }
 
 /// Returns whether the text after a colon could be the start of a generated password, and is not a port.
@@ -91,6 +113,24 @@ mod tests {
             ("12:30 :// a:b@c", "12:30 :// a:b@c"),
         ] {
             assert_eq!(Redactor::default().redact(line.as_bytes()).as_deref().unwrap_or(line), output);
+        }
+    }
+
+    #[test]
+    fn url_password_is_masked_whichever_legal_punctuation_it_contains() {
+        for punctuation in "-._~!$&'()*+,;=:".chars() {
+            let url = format!("nats://user:pa{punctuation}ss@host");
+            assert_eq!(mask_url_passwords(&url), "nats://user:***@host");
+        }
+    }
+
+    #[test]
+    fn each_url_of_a_list_is_masked_separately() {
+        for (list, masked) in [
+            ("nats://h:1,nats://a:b@h:2,nats://c:d@h:3", "nats://h:1,nats://a:***@h:2,nats://c:***@h:3"),
+            ("'nats://a:b@h:1','nats://h:2'", "'nats://a:***@h:1','nats://h:2'"),
+        ] {
+            assert_eq!(mask_url_passwords(list), masked);
         }
     }
 

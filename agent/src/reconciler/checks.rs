@@ -421,9 +421,9 @@ fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     }
 
     let should_run = inputs.machine.is_in_sync(ReconcileStepName::Witness);
-    if let Some(SpawnError { kind: SpawnErrorKind::Rejected(reason), message }) = &inputs.witness.spawn_error
-    {
-        return Some(Fault::new(*reason, format!("cannot start witness {}: {message}", assignment.name)));
+    if let Some(SpawnError { kind: SpawnErrorKind::Rejected(fault), .. }) = &inputs.witness.spawn_error {
+        let message = format!("cannot start witness {}: {fault}", assignment.name);
+        return Some(Fault { message, ..Fault::clone(fault) });
     }
 
     if let Some(fault) = fault_from_step

@@ -84,8 +84,8 @@ fn explain_downtime(program: &dyn Engine, status: &ChildProcessStatus) -> Option
         return None;
     }
 
-    if let Some(SpawnError { kind: SpawnErrorKind::Rejected(reason), message }) = &status.spawn_error {
-        return Some(Fault::new(*reason, message.clone()));
+    if let Some(SpawnError { kind: SpawnErrorKind::Rejected(fault), .. }) = &status.spawn_error {
+        return Some(Fault::clone(fault));
     }
     if status.ignores_sigterm && status.last_exit.as_ref().is_some_and(|exit| exit.signal == Some(9)) {
         let message = "the engine ignored SIGTERM and was killed";
@@ -127,4 +127,23 @@ fn explain_downtime(program: &dyn Engine, status: &ChildProcessStatus) -> Option
 /// Returns whether the port that prevented the engine from starting is now free.
 fn is_port_free(tail: &[String]) -> bool {
     find_address_in_use(tail).is_some_and(|address| ports::find_owner(address.ip, address.port).is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::servers::engine::nats_server::NatsServerEngine;
+
+    #[test]
+    fn refused_start_is_reported_with_its_own_remedy() {
+        let refusal = Fault::new(Reason::StateDir, "the store is read-only").with_remedy("remount the store");
+        let kind = SpawnErrorKind::Rejected(Box::new(refusal.clone()));
+        let status = ChildProcessStatus {
+            phase: ChildProcessPhase::Backoff,
+            spawn_error: Some(SpawnError { kind, message: refusal.message.clone() }),
+            ..ChildProcessStatus::default()
+        };
+
+        assert_eq!(explain_downtime(&NatsServerEngine, &status), Some(refusal));
+    }
 }

@@ -14,7 +14,6 @@ use std::sync::{Arc, mpsc};
 
 use forest_basics::fault::Fault;
 use forest_basics::platform::proc::{boot_id, stat};
-use forest_basics::reason::Reason;
 use rustix::io::Errno;
 use tokio::sync::oneshot;
 
@@ -29,14 +28,14 @@ use crate::signals::with_signals_unblocked;
 const HOME_ENV_VARS: [&str; 2] = ["HOME", "TMPDIR"];
 
 /// The reason why a command did not start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SpawnErrorKind {
     /// The binary does not exist.
     Missing,
     /// The binary has no execute permission.
     NotExecutable,
-    /// The pre-start hook or the setup of the service user refused the start.
-    Rejected(Reason),
+    /// The pre-start hook or the setup of the service user refused the start with this fault.
+    Rejected(Box<Fault>),
     /// Any other failure to spawn a process, such as running out of memory or processes.
     Other,
 }
@@ -54,6 +53,11 @@ pub struct SpawnError {
 impl SpawnError {
     pub(super) fn other(message: impl Into<String>) -> Self {
         Self { kind: SpawnErrorKind::Other, message: message.into() }
+    }
+
+    fn rejected(fault: Fault) -> Self {
+        let message = fault.message.clone();
+        Self { kind: SpawnErrorKind::Rejected(Box::new(fault)), message }
     }
 }
 
@@ -156,14 +160,10 @@ impl SpawnerThread {
             process: None,
         };
 
-        let to_rejection = |fault: Fault| SpawnError {
-            kind: SpawnErrorKind::Rejected(fault.reason),
-            message: fault.message,
-        };
         if let Some(PreStartHook(hook)) = &request.pre_start_hook {
-            hook(&request.command).map_err(to_rejection)?;
+            hook(&request.command).map_err(SpawnError::rejected)?;
         }
-        let user = request.command.chown_store_to_user().map_err(to_rejection)?;
+        let user = request.command.chown_store_to_user().map_err(SpawnError::rejected)?;
 
         self.records.set(&request.name, Some(record.clone()));
         let spawned = self.spawn(request, user.as_ref());

@@ -12,12 +12,11 @@ use crate::atomic_file::{FileError, write_atomic};
 /// The name of the file in `state_dir` that holds the id.
 pub const INSTANCE_ID_FILE: &str = "instance";
 
-/// Returns the instance id stored in `state_dir` (16 hexadecimal digits). If there is no valid id, creates one durably
-/// with mode 0600 if `may_create` is set, and returns `None` otherwise.
+/// Returns the instance id stored in `state_dir` (16 hexadecimal digits), or `None` if there is no valid id.
 ///
 /// # Errors
-/// Fails if the file exists but cannot be read, or if a new id cannot be written.
-pub fn load_or_create(state_dir: &Path, may_create: bool) -> Result<Option<String>, FileError> {
+/// Fails if the file exists but cannot be read.
+pub fn load(state_dir: &Path) -> Result<Option<String>, FileError> {
     let path = state_dir.join(INSTANCE_ID_FILE);
     match std::fs::read_to_string(&path) {
         Ok(text) if is_valid_id(text.trim()) => return Ok(Some(text.trim().to_owned())),
@@ -25,12 +24,21 @@ pub fn load_or_create(state_dir: &Path, may_create: bool) -> Result<Option<Strin
         Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {}
         Err(source) => return Err(FileError { action: "read", path, source }),
     }
-    if !may_create {
-        return Ok(None);
+    Ok(None)
+}
+
+/// Returns the instance id stored in `state_dir`. If there is no valid id, creates one durably with mode 0600.
+///
+/// # Errors
+/// Fails if the file exists but cannot be read, or if a new id cannot be written.
+pub fn load_or_create(state_dir: &Path) -> Result<String, FileError> {
+    if let Some(id) = load(state_dir)? {
+        return Ok(id);
     }
+
     let id = format!("{:016x}", rand::random::<u64>());
-    write_atomic(&path, id.as_bytes(), 0o600)?;
-    Ok(Some(id))
+    write_atomic(&state_dir.join(INSTANCE_ID_FILE), id.as_bytes(), 0o600)?;
+    Ok(id)
 }
 
 /// Returns a random id that is unique to this process. A cloned machine shares every persisted id, but not this one.
@@ -52,22 +60,22 @@ mod tests {
     #[test]
     fn instance_id_is_created_once_and_never_in_read_only_mode() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(load_or_create(dir.path(), false).unwrap(), None);
+        assert_eq!(load(dir.path()).unwrap(), None);
         assert!(!dir.path().join("instance").exists());
-        let id = load_or_create(dir.path(), true).unwrap();
-        assert!(id.as_deref().is_some_and(is_valid_id));
+        let id = load_or_create(dir.path()).unwrap();
+        assert!(is_valid_id(&id));
         assert_eq!(
-            (load_or_create(dir.path(), true).unwrap(), load_or_create(dir.path(), false).unwrap()),
-            (id.clone(), id.clone())
+            (load_or_create(dir.path()).unwrap(), load(dir.path()).unwrap()),
+            (id.clone(), Some(id.clone()))
         );
         let mode = std::fs::metadata(dir.path().join("instance")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
 
         for damaged in [&b""[..], b"0123", b"\xff\xfe", b"0123456789abcdeg"] {
             std::fs::write(dir.path().join("instance"), damaged).unwrap();
-            assert_eq!(load_or_create(dir.path(), false).unwrap(), None);
-            assert_ne!(load_or_create(dir.path(), true).unwrap(), id);
+            assert_eq!(load(dir.path()).unwrap(), None);
+            assert_ne!(load_or_create(dir.path()).unwrap(), id);
         }
-        assert!(load_or_create(Path::new("/nowhere"), true).is_err());
+        assert!(load_or_create(Path::new("/nowhere")).is_err());
     }
 }

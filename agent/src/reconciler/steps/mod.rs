@@ -203,7 +203,7 @@ fn compute_instance_digest(machine: &str, state_dir: &Path) -> String {
         .chain_update([0])
         .chain_update(state_dir.as_os_str().as_encoded_bytes());
     if matches!(machine, "" | "uninitialized")
-        && let Ok(Some(id)) = forest_host::instance_id::load_or_create(state_dir, false)
+        && let Ok(Some(id)) = forest_host::instance_id::load(state_dir)
     {
         digest.update([0]);
         digest.update(id);
@@ -229,7 +229,7 @@ mod tests {
         for machine in ["", "\n", "uninitialized\n", "3d1219c7c4c5404aaa1f6d2a48adfda4\n"] {
             let _ = std::fs::remove_file(dir.path().join("instance"));
             let without = compute_instance_digest(machine, dir.path());
-            forest_host::instance_id::load_or_create(dir.path(), true).unwrap();
+            forest_host::instance_id::load_or_create(dir.path()).unwrap();
             let with = compute_instance_digest(machine, dir.path());
             assert_eq!(with == without, machine.len() > 20, "{machine:?}");
         }

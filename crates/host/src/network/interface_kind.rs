@@ -37,38 +37,46 @@ pub(super) fn classify_interface(
     assigned: &InterfaceAddress,
     link: &NetworkInterface,
 ) -> Result<NetworkInterfaceRank, AddressRejectionReason> {
-    let is_same_family = |route: &&super::KernelRouteLookupResult| {
-        route.source.ip().is_ipv6() == assigned.address.ip().is_ipv6()
-    };
-    let mut routes = network.uplinks.iter().filter(|route| route.link == link.index);
-    let has_default_route = routes.clone().next().is_some();
-    let is_uplink = routes.any(|route| is_same_family(&route));
+    let default_routes: Vec<_> = network.uplinks.iter().filter(|route| route.link == link.index).collect();
+    let is_default_for_any_family = !default_routes.is_empty();
+    let is_default_for_this_family =
+        default_routes.iter().any(|route| route.source.ip().is_ipv6() == assigned.address.ip().is_ipv6());
 
-    match interface_kind(network, link) {
-        NetworkInterfaceKind::Tunnel if has_default_route => Ok(NetworkInterfaceRank::Tunnel),
-        NetworkInterfaceKind::Tunnel => Err(AddressRejectionReason::TunnelOnly("tunnel or overlay")),
-        _ if is_uplink => Ok(NetworkInterfaceRank::Uplink),
+    // A tunnel ranks last even as the uplink. A default route of either family only shows that it leads out of the host.
+    let kind = interface_kind(network, link);
+    if is_default_for_this_family && !matches!(kind, NetworkInterfaceKind::Tunnel) {
+        return Ok(NetworkInterfaceRank::Uplink);
+    }
+
+    match kind {
         NetworkInterfaceKind::Physical => Ok(NetworkInterfaceRank::Attached),
-        // The interface appears to be internal (an unusual bridge, or one without ports), but it carries the default
-        // route.
-        NetworkInterfaceKind::HostInternal(_) if has_default_route => Ok(NetworkInterfaceRank::Attached),
         NetworkInterfaceKind::VethPair => Ok(NetworkInterfaceRank::VethPair),
-        // An address on `lo` can be the source address for unnumbered interfaces.
-        NetworkInterfaceKind::HostInternal(_)
-            if network.uplinks.iter().any(|route| route.source == assigned.address) =>
-        {
-            Ok(NetworkInterfaceRank::Uplink)
-        }
+        NetworkInterfaceKind::Tunnel if is_default_for_any_family => Ok(NetworkInterfaceRank::Tunnel),
+        NetworkInterfaceKind::Tunnel => Err(AddressRejectionReason::TunnelOnly("tunnel or overlay")),
         NetworkInterfaceKind::HostInternal(description) => {
+            // The interface appears to be internal (an unusual bridge, or one without ports), but it carries the other
+            // family's default route.
+            if is_default_for_any_family {
+                return Ok(NetworkInterfaceRank::Attached);
+            }
+            // An address on `lo` can be the source address for unnumbered interfaces.
+            if network.uplinks.iter().any(|route| route.source == assigned.address) {
+                return Ok(NetworkInterfaceRank::Uplink);
+            }
             Err(AddressRejectionReason::Permanent(description))
         }
     }
 }
 
 fn interface_kind(network: &HostNetwork, link: &NetworkInterface) -> NetworkInterfaceKind {
+    if link.loopback {
+        return NetworkInterfaceKind::HostInternal("loopback");
+    }
+    if is_physical(link) {
+        return NetworkInterfaceKind::Physical;
+    }
+
     match link.kind.as_deref() {
-        _ if link.loopback => NetworkInterfaceKind::HostInternal("loopback"),
-        _ if is_physical(link) => NetworkInterfaceKind::Physical,
         Some("veth" | "netkit") if link.peer.is_some_and(|peer| network.find_link(peer).is_some()) => {
             NetworkInterfaceKind::HostInternal("host-internal veth pair")
         }

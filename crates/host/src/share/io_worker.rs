@@ -119,12 +119,13 @@ impl IoWorker {
             drop(queue_guard);
         }))?;
 
-        match timeout_at(running.deadline, result).await {
-            Ok(Ok(Ok(value))) => Ok(value),
-            Ok(Ok(Err(panic))) => Err(panic_error(description, panic.as_ref())),
-            Ok(Err(_)) => Err(panic_error(description, &"the I/O job exited without a result")),
-            Err(_) => Err(running.into_hung_error()),
-        }
+        let Ok(received) = timeout_at(running.deadline, result).await else {
+            return Err(running.into_hung_error());
+        };
+        let Ok(outcome) = received else {
+            return Err(panic_error(description, &"the I/O job exited without a result"));
+        };
+        outcome.map_err(|panic| panic_error(description, panic.as_ref()))
     }
 
     /// Waits for the I/O worker to become free, until the deadline of the running job or of `next`, whichever is

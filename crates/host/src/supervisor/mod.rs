@@ -79,13 +79,13 @@ impl SupervisorFactory {
         let to_fault = |err: FileError| Fault::new(Reason::StateDir, format_chain(&err));
         // A child process's output may contain secrets.
         create_private_dir(&state_dir.join(LOG_DIR)).map_err(to_fault)?;
-        let instance = crate::instance_id::load_or_create(state_dir, true).map_err(to_fault)?;
+        let instance_id = crate::instance_id::load_or_create(state_dir).map_err(to_fault)?;
         let records = Arc::new(PidRecordStore::open(runtime_dir.join(PID_RECORDS_FILE)));
         let spawn_lock_path = runtime_dir.join(PID_RECORDS_FILE).with_extension("lock");
         let spawner = ProcessSpawner::start(Arc::clone(&records), spawn_lock_path.clone(), env);
         Ok(Self {
             state_dir: state_dir.to_owned(),
-            instance_id: instance.unwrap_or_default(),
+            instance_id,
             records,
             spawn_lock_path,
             spawner: spawner.map_err(|err| thread_start_fault(&err))?,

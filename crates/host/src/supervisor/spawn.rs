@@ -167,8 +167,13 @@ impl SpawnerThread {
 
         self.records.set(&request.name, Some(record.clone()));
         let spawned = self.spawn(request, user.as_ref());
-        record.process = spawned.as_ref().ok().map(|spawned| spawned.id);
-        self.records.set(&request.name, if spawned.is_ok() { Some(record) } else { None });
+        match &spawned {
+            Ok(process) => {
+                record.process = Some(process.id);
+                self.records.set(&request.name, Some(record));
+            }
+            Err(_) => self.records.set(&request.name, None),
+        }
         spawned
     }
 
@@ -280,11 +285,12 @@ fn into_pidfd(mut child: std::process::Child) -> io::Result<SpawnedProcess> {
 /// Describes a spawn error. The errno alone does not show whether it concerns the binary, its interpreter or the
 /// working directory.
 fn to_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnError {
+    if !command.cwd.is_dir() {
+        return SpawnError::other(format!("cannot enter working directory {}: {err}", command.cwd.display()));
+    }
+
     let binary = command.binary.display();
     match (Errno::from_io_error(err), std::fs::metadata(&command.binary)) {
-        _ if !command.cwd.is_dir() => {
-            SpawnError::other(format!("cannot enter working directory {}: {err}", command.cwd.display()))
-        }
         (Some(Errno::NOENT), Ok(_)) => {
             SpawnError::other(format!("the interpreter of {binary} does not exist"))
         }

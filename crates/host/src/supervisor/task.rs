@@ -227,9 +227,19 @@ impl SupervisorTask {
         let Some(PendingSpawn { token, command_digest, is_one_off, .. }) = self.pending.take() else {
             return;
         };
-        let process_result = result.map(|SpawnedProcess { id, fd }| ChildProcess::new(id, fd));
-        match process_result {
-            Ok(Ok(process)) => {
+
+        let SpawnedProcess { id, fd } = match result {
+            Ok(spawned) => spawned,
+            Err(err) => {
+                tracing::warn!(child = self.deps.name, %err, "failed to start child process");
+                self.history.spawn_error = Some(err);
+                self.handle_event(SupervisorEvent::SpawnFailed);
+                return;
+            }
+        };
+
+        match ChildProcess::new(id, fd) {
+            Ok(process) => {
                 tracing::info!(child = self.deps.name, pid = process.pid(), "child process started");
                 self.history.spawn_error = None;
                 self.running = Some(RunningChild {
@@ -241,13 +251,8 @@ impl SupervisorTask {
                 });
                 self.handle_event(SupervisorEvent::Spawned);
             }
-            Ok(Err(err)) => {
-                self.kill_unwatchable(token, &err).await;
-                self.handle_event(SupervisorEvent::SpawnFailed);
-            }
             Err(err) => {
-                tracing::warn!(child = self.deps.name, %err, "failed to start child process");
-                self.history.spawn_error = Some(err);
+                self.kill_unwatchable(token, &err).await;
                 self.handle_event(SupervisorEvent::SpawnFailed);
             }
         }
@@ -272,17 +277,13 @@ impl SupervisorTask {
         let ProcessExit { code, signal } = exit;
         let child = self.deps.name.as_str();
         let pid = process.pid();
-        match self.state.phase {
-            SupervisorPhase::Stopping { .. } => {
-                tracing::info!(child, pid, code, signal, "child process stopped on request");
-            }
-            _ if self.state.exit_expected => {
-                tracing::info!(child, pid, code, signal, "child process exited for a planned restart");
-            }
-            _ => {
-                tracing::warn!(child, pid, code, signal, "child process exited unexpectedly");
-                self.history.last_crash = Some(exited_now(exit));
-            }
+        if matches!(self.state.phase, SupervisorPhase::Stopping { .. }) {
+            tracing::info!(child, pid, code, signal, "child process stopped on request");
+        } else if self.state.exit_expected {
+            tracing::info!(child, pid, code, signal, "child process exited for a planned restart");
+        } else {
+            tracing::warn!(child, pid, code, signal, "child process exited unexpectedly");
+            self.history.last_crash = Some(exited_now(exit));
         }
 
         run_blocking(move || {
@@ -346,10 +347,10 @@ impl SupervisorTask {
     fn spawn(&mut self) {
         let is_one_off = self.one_off_command.is_some();
         let Some(command) = self.one_off_command.take().or_else(|| self.command.clone()) else {
-            // An adopted child exited before its command was set. Wait for the command.
-            self.state.phase = SupervisorPhase::Idle;
+            self.handle_event(SupervisorEvent::NoCommand);
             return;
         };
+
         self.deps.log.expect_output();
         let token = env_marker::generate(&self.deps.token_prefix);
         self.pending = Some(PendingSpawn {

@@ -41,7 +41,7 @@ pub(super) enum DesiredChildState {
 /// Lifecycle phase of the child process. Times are measured from the start of the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum SupervisorPhase {
-    /// No desired state has been set, and no running child process was found.
+    /// No desired state has been set, and no child process is running.
     #[default]
     Idle,
     Starting,
@@ -91,6 +91,8 @@ pub(super) enum SupervisorEvent {
     Adopted,
     Spawned,
     SpawnFailed,
+    /// Nothing can be spawned, because an adopted child process exited before its command was set.
+    NoCommand,
     /// The process has exited and its leftover descendants have been killed.
     Exited,
     /// The process has exited and a different command runs next. There is no backoff, because that command has not
@@ -123,7 +125,8 @@ pub(super) struct SupervisorEventTimeAndJitter {
 /// An action for the supervisor task to apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SupervisorAction {
-    /// Start a process. The result is [`SupervisorEvent::Spawned`] or [`SupervisorEvent::SpawnFailed`].
+    /// Start a process. The result is [`SupervisorEvent::Spawned`], [`SupervisorEvent::SpawnFailed`] or
+    /// [`SupervisorEvent::NoCommand`].
     Spawn,
     Terminate,
     /// Kill the process and its process group.
@@ -186,6 +189,10 @@ impl SupervisorState {
             (SupervisorEvent::SpawnFailed, SupervisorPhase::Starting) => {
                 self.back_off(now, limits);
                 self.move_towards_desired(now.at)
+            }
+            (SupervisorEvent::NoCommand, SupervisorPhase::Starting) => {
+                self.phase = SupervisorPhase::Idle;
+                None
             }
             (SupervisorEvent::ExpectExit, SupervisorPhase::Running) => {
                 self.exit_expected = true;

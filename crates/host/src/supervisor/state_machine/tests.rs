@@ -135,6 +135,7 @@ impl SupervisorTestModel {
             SupervisorEvent::SetDesired(_)
             | SupervisorEvent::Spawned
             | SupervisorEvent::SpawnFailed
+            | SupervisorEvent::NoCommand
             | SupervisorEvent::Replace
             | SupervisorEvent::ExpectExit => {}
             SupervisorEvent::Adopted

@@ -48,8 +48,11 @@ pub fn check_size_within(bytes: &[u8], percent: u8) -> Result<(), CorruptFileErr
     let mut in_string = false;
     let mut is_escaped = false;
     for byte in bytes {
+        if is_escaped {
+            is_escaped = false;
+            continue;
+        }
         match byte {
-            _ if is_escaped => is_escaped = false,
             b'\\' => is_escaped = in_string,
             b'"' => in_string = !in_string,
             b',' | b'[' | b'{' if !in_string => value_count += 1,

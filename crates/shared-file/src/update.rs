@@ -179,6 +179,16 @@ enum AttemptOutcome {
     Corrupt(CorruptFileError, Duration),
 }
 
+/// What the change function would do to the current file.
+enum DryRunOutcome {
+    WouldChange,
+    Unchanged,
+    /// The change function returned an error.
+    Refused,
+    /// The file is unreadable or needs repair, so the change function was not called.
+    FileUnusable,
+}
+
 struct UpdateInProgress<'a, D, E> {
     cx: RegistryUpdateContext<'a>,
     options: &'a FileUpdateOptions,
@@ -225,21 +235,28 @@ impl<D: SharedFile, E: std::error::Error + 'static> UpdateInProgress<'_, D, E> {
         self.cx.backend.display_path(&self.options.files.file)
     }
 
+    /// Runs all steps of the update once.
     fn attempt(&mut self) -> Result<AttemptOutcome, FileUpdateError<E>> {
         let cx = self.cx;
         cx.backend.verify_exclusion()?;
+
+        // Both waits end early if the holder of the lease commits this update's intent.
+        let committed_by_holder = AttemptOutcome::Done(FileUpdateOutcome::Committed { restored: None });
         let _queue_guard =
             cx.backend.wait_in_queue(cx.clock, cx.timeouts, &cx.owner.label, &mut || self.poll_intent());
-        let lease = if self.is_applied { Ok(None) } else { acquire::acquire(cx, &mut || self.poll_intent()) };
-        let lease = lease.map_err(|err| match err {
-            RegistryLeaseAcquireError::Held(holder) => {
-                FileUpdateError::LeaseHeld { holder, waited: cx.timeouts.overall }
+        if self.is_applied {
+            return Ok(committed_by_holder);
+        }
+
+        let lease = match acquire::acquire(cx, &mut || self.poll_intent()) {
+            Ok(Some(lease)) => lease,
+            Ok(None) => return Ok(committed_by_holder),
+            Err(RegistryLeaseAcquireError::Held(holder)) => {
+                return Err(FileUpdateError::LeaseHeld { holder, waited: cx.timeouts.overall });
             }
-            RegistryLeaseAcquireError::Backend(err) => err.into(),
-        })?;
-        let Some(lease) = lease else {
-            return Ok(AttemptOutcome::Done(FileUpdateOutcome::Committed { restored: None }));
+            Err(RegistryLeaseAcquireError::Backend(err)) => return Err(err.into()),
         };
+
         let attempt = self.update_under_lease(&lease);
         if let Ok(AttemptOutcome::Done(FileUpdateOutcome::Committed { .. })) = attempt {
             remove_leftovers(&cx, self.listing.take());
@@ -255,42 +272,51 @@ impl<D: SharedFile, E: std::error::Error + 'static> UpdateInProgress<'_, D, E> {
         match (&self.intent_state, &self.options.intent) {
             (QueuedRegistryChangeState::NotSubmitted, Some(intent)) => {
                 if D::TRIES_CHANGE_BEFORE_INTENT {
-                    // If the file is missing or incomplete, try again on a later poll.
-                    let Some(result) = self.dry_run_change() else { return false };
-                    if !matches!(result, Ok(Some(_))) {
+                    match self.dry_run_change() {
+                        DryRunOutcome::WouldChange => {}
+                        // Try again on a later poll.
+                        DryRunOutcome::FileUnusable => return false,
                         // No intent is needed. Errors and required probes are handled under the lease.
-                        self.intent_state = QueuedRegistryChangeState::Finished;
-                        return false;
+                        DryRunOutcome::Unchanged | DryRunOutcome::Refused => {
+                            self.intent_state = QueuedRegistryChangeState::Finished;
+                            return false;
+                        }
                     }
                 }
+
                 self.has_submitted_intent = true;
                 self.intent_state = QueuedRegistryChangeState::submit(&cx, &self.options.files, intent);
             }
             (QueuedRegistryChangeState::Submitted(_), _) if self.intent_state.is_processed(cx.backend) => {
                 self.intent_state = QueuedRegistryChangeState::Finished;
-                // The change may be visible before it is durable, so sync it.
-                self.is_applied = matches!(self.dry_run_change(), Some(Ok(None)))
-                    && cx.backend.sync(&self.options.files.file).is_ok();
+                if matches!(self.dry_run_change(), DryRunOutcome::Unchanged) {
+                    // The change may be visible before it is durable. If the sync fails, it is repeated under the lease.
+                    self.is_applied = cx.backend.sync(&self.options.files.file).is_ok();
+                }
             }
             _ => {}
         }
         self.is_applied
     }
 
-    /// Runs the change function on the current file without writing. Returns `None` if the file is unreadable
-    /// or needs repair.
-    fn dry_run_change(&mut self) -> Option<Result<Option<D>, E>> {
+    /// Runs the change function on the current file without writing.
+    fn dry_run_change(&mut self) -> DryRunOutcome {
         let Ok(ParseOutcome::Valid(ParsedFile { value, .. })) =
             read_latest::<D>(self.cx.backend, &self.options.files)
         else {
-            return None;
+            return DryRunOutcome::FileUnusable;
         };
 
         let is_intact = self.repair(&value).is_ok_and(|repaired| repaired.is_none());
         if !is_intact {
-            return None;
+            return DryRunOutcome::FileUnusable;
         }
-        Some((self.change)(&value))
+
+        match (self.change)(&value) {
+            Ok(Some(_)) => DryRunOutcome::WouldChange,
+            Ok(None) => DryRunOutcome::Unchanged,
+            Err(_) => DryRunOutcome::Refused,
+        }
     }
 
     /// Reads, changes and commits the shared file while holding the lease (update steps 3 to 5).
@@ -336,16 +362,20 @@ impl<D: SharedFile, E: std::error::Error + 'static> UpdateInProgress<'_, D, E> {
         }
 
         let age = CorruptFileTimer::observe(&mut self.corruption_timer, &content, self.cx.clock.boottime());
-        match copy {
-            Some(value) if age >= stale_after || is_missing && self.was_replace_interrupted()? => {
-                self.restore(lease, &value, &content, base)
+        let Some(copy) = copy else {
+            if age >= torn_read {
+                return Err(FileUpdateError::NoCopy { file: self.display_path(), source: cause });
             }
-            Some(_) => Ok(AttemptOutcome::Corrupt(cause, stale_after)),
-            None if age >= torn_read => {
-                Err(FileUpdateError::NoCopy { file: self.display_path(), source: cause })
-            }
-            None => Ok(AttemptOutcome::Corrupt(cause, torn_read)),
+            return Ok(AttemptOutcome::Corrupt(cause, torn_read));
+        };
+
+        if age >= stale_after {
+            return self.restore(lease, &copy, &content, base);
         }
+        if is_missing && self.was_replace_interrupted()? {
+            return self.restore(lease, &copy, &content, base);
+        }
+        Ok(AttemptOutcome::Corrupt(cause, stale_after))
     }
 
     /// Returns whether a holder of the registry lease died between the two renames that replace a file on CIFS. No live

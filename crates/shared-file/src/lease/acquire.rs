@@ -117,7 +117,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
                 return Ok(Some(prepared.into_lease(self.cx)));
             }
             self.denied_since = None;
-            if !self.is_stale(nonce) {
+            if !self.poll_staleness(nonce) {
                 return Ok(None);
             }
             let holder = self
@@ -137,7 +137,7 @@ impl<'a> RegistryLeaseWaiter<'a> {
     ///
     /// The timeout uses this waiter's own clock, because other machines' clocks and file times are unreliable. It also
     /// applies if the nonce file is unreadable.
-    fn is_stale(&mut self, nonce: &str) -> bool {
+    fn poll_staleness(&mut self, nonce: &str) -> bool {
         if is_abandoned(nonce) {
             return true;
         }

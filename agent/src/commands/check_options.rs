@@ -2,7 +2,7 @@
 
 use forest_core::spec::server_config::{CheckOptionsOutput, ConfiguredServer, ServerConfig};
 
-use super::{AgentCliCommandError, block_on};
+use super::{AgentCliCommandError, try_block_on};
 use crate::config::AgentSettings;
 use crate::reconciler::steps;
 use crate::servers::engine::server_options::NodeServerOptions;
@@ -19,11 +19,11 @@ pub(super) fn perform(
     let engine = configured_engine(settings);
     if engine.properties().reads_generated_config {
         let binary = &settings.engine.binary;
-        block_on(futures::future::try_join3(
+        try_block_on(futures::future::try_join3(
             nats_server::check_options(&options, binary, ConfiguredServer::Engine),
             nats_server::check_options(&options, binary, ConfiguredServer::Ingress),
             nats_server::check_options(&options, binary, ConfiguredServer::Witness),
-        ))??;
+        ))?;
     }
 
     let store =

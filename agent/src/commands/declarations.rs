@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 use tokio_util::sync::CancellationToken;
 
 use super::output::print_warning;
-use super::{AgentCliCommandError, block_on, connect};
+use super::{AgentCliCommandError, connect, try_block_on};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
 use crate::data::backup::temp_server::{TempNatsServer, TempServerOptions};
@@ -31,7 +31,7 @@ pub(super) fn plan(
     request: &PlanDeclarations,
 ) -> Result<DeclarationPlan, AgentCliCommandError> {
     let spec = &request.spec;
-    Ok(block_on(async { open(settings, spec).await?.plan(request, start_rehearsal(settings, spec)).await })??)
+    try_block_on(async { open(settings, spec).await?.plan(request, start_rehearsal(settings, spec)).await })
 }
 
 pub(super) fn apply(
@@ -43,16 +43,16 @@ pub(super) fn apply(
     // A new forest had no plan that could have said so.
     let rehearsal = start_rehearsal(settings, spec)
         .inspect_err(|fault| print_warning(&format!("the streams are changed without a rehearsal: {fault}")));
-    Ok(block_on(async {
+    try_block_on(async {
         open(settings, spec).await?.apply(request, rehearsal, &|| cancel.is_cancelled()).await
-    })??)
+    })
 }
 
 pub(super) fn await_streams(settings: &AgentSettings, spec: &ForestSpec) -> Result<(), AgentCliCommandError> {
-    Ok(block_on(async {
+    try_block_on(async {
         let nats = connect(settings, Reason::DeclarationFailed).await?;
         declared::await_streams(&nats, spec).await.map_err(failure)
-    })??)
+    })
 }
 
 pub(super) fn export(
@@ -60,7 +60,7 @@ pub(super) fn export(
     request: &ExportDeclarations,
 ) -> Result<ForestSpec, AgentCliCommandError> {
     let excluded = EngineProperties::of(settings).self_managed_streams;
-    Ok(block_on(async { open(settings, &request.spec).await?.export(request, excluded).await })??)
+    try_block_on(async { open(settings, &request.spec).await?.export(request, excluded).await })
 }
 
 async fn open(settings: &AgentSettings, spec: &ForestSpec) -> Result<DeclaredStreams, Fault> {

@@ -33,7 +33,9 @@ use jiff::Timestamp;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print_diagnostic, print_output};
-use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, daemon_report, register};
+use super::{
+    AgentCliCommandError, CommandResult, ProcessEnv, block_on, daemon_report, register, try_block_on,
+};
 use crate::agent_client::{self, AgentClusterObserver};
 use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
@@ -90,7 +92,7 @@ pub(super) fn perform(
 ) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
     create_trusted_dir(&settings.runtime_dir)?;
     // The request of a killed morpheus keeps running. Two removals would each claim some streams and wait for the rest.
-    let _lock = block_on(super::upgrade::acquire_upgrade_lock(settings, REMOVAL_TIMEOUT))??;
+    let _lock = try_block_on(super::upgrade::acquire_upgrade_lock(settings, REMOVAL_TIMEOUT))?;
     let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
     let cluster_records = ClusterRecordStore::new(registrar.clone());
     let names = request.nodes.iter().map(ToString::to_string).collect();

@@ -15,7 +15,7 @@ use forest_core::streams::{DataSafetyReport, ServerOperation};
 
 use super::data_guard::{NodeDataGuard, require_no_regression};
 use super::output::{print_diagnostic, print_json, print_output};
-use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report};
+use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report, try_block_on};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::{ControlRequest, already_left};
@@ -63,7 +63,7 @@ fn plan(
     in_progress: Option<&NodeLeaveRequest>,
 ) -> Result<(ServerOperation, NodeDataGuard), AgentCliCommandError> {
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
-    block_on(daemon_report(settings))??;
+    try_block_on(daemon_report(settings))?;
     let is_evacuated = in_progress.is_some_and(is_departing);
     let nodes = if is_evacuated { Vec::new() } else { vec![settings.node.to_string()] };
     let operation = ServerOperation::Remove { nodes };
@@ -106,7 +106,7 @@ fn leave(
 
     // A forced daemon abandons whatever it fails to move, which no plan can rule out.
     let force = force && (accept_data_loss || guard.affects_no_data());
-    let (request, comparison) = block_on(leave_and_compare(settings, force, &guard))??;
+    let (request, comparison) = try_block_on(leave_and_compare(settings, force, &guard))?;
     if request.state == NodeLeaveStatus::Refused {
         return Ok(request);
     }

@@ -364,6 +364,13 @@ fn block_on<T>(future: impl Future<Output = T>) -> Result<T, AgentCliCommandErro
     Ok(runtime.map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?.block_on(future))
 }
 
+/// Runs a fallible future like [`block_on`], and makes its error the command's error.
+fn try_block_on<T, E: Into<AgentCliCommandError>>(
+    future: impl Future<Output = Result<T, E>>,
+) -> Result<T, AgentCliCommandError> {
+    block_on(future)?.map_err(Into::into)
+}
+
 /// Cancels a scheduled job when the daemon closes the job's standard input, or dies.
 fn cancel_when_input_ends(cancel: CancellationToken) -> Result<(), AgentCliCommandError> {
     let wait = move || {
@@ -385,7 +392,7 @@ async fn call_daemon<T: DeserializeOwned>(
 
 /// Has the daemon perform an rpc request, and waits for its output.
 fn forward<R: AgentRequest>(settings: &AgentSettings, request: R) -> Result<R::Output, AgentCliCommandError> {
-    Ok(block_on(call_daemon(settings, ControlRequest::from(request)))??)
+    try_block_on(call_daemon(settings, ControlRequest::from(request)))
 }
 
 /// Returns the daemon's current health report.

@@ -3,7 +3,7 @@
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
-use super::{AgentCliCommandError, block_on};
+use super::{AgentCliCommandError, try_block_on};
 use crate::config::AgentSettings;
 use crate::health::notifier::webhook;
 use crate::reconciler::steps;
@@ -15,5 +15,5 @@ pub(super) fn perform(settings: &AgentSettings) -> Result<Vec<String>, AgentCliC
         Fault::new(Reason::NotificationFailed, format!("forest {} has no URL to notify", settings.forest))
             .with_remedy("set notify.url in its spec, and run `morpheus apply -f FILE`")
     })?;
-    Ok(block_on(webhook::send_test(&urls, settings))??)
+    try_block_on(webhook::send_test(&urls, settings))
 }

@@ -11,7 +11,7 @@ use forest_core::signed_document::OperatorPins;
 use forest_host::atomic_file;
 
 use super::output::{print, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
+use super::{AgentCliCommandError, CommandResult, call_daemon, try_block_on, upgrade};
 use crate::cli::{CommonArgs, PinArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -57,7 +57,7 @@ pub(super) fn perform(
     let mut pins = settings.operator.clone();
     if !new.keys.is_empty() {
         pins = OperatorPins { min_counter: new.min_counter.max(1), ..new.clone() };
-        block_on(apply(settings, config, &pins))??;
+        try_block_on(apply(settings, config, &pins))?;
     }
     let keys = pins.to_section().keys;
     Ok(PinOutput {

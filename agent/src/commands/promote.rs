@@ -11,9 +11,13 @@ use crate::config::AgentSettings;
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, request: Promote) -> CommandResult {
     let output = forward(settings, request)?;
+    if common.json {
+        print_json(&output);
+        return Ok(ExitCode::SUCCESS);
+    }
+
     let node = &settings.node;
     match output.seconds {
-        _ if common.json => print_json(&output),
         Some(elapsed) => print(&format!("NimsForest is now running on {node} (took {elapsed:.1} s)")),
         None => print(&format!("NimsForest is already running on {node}")),
     }

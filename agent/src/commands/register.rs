@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::output::print_output;
-use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
+use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, try_block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::reconciler::steps::{
@@ -27,9 +27,10 @@ pub(super) fn run(
     dry_run: bool,
 ) -> CommandResult {
     let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
-    let change = match dry_run {
-        true => block_on(preview(settings, &registrar))??,
-        false => block_on(register(settings, &registrar))??,
+    let change = if dry_run {
+        try_block_on(preview(settings, &registrar))?
+    } else {
+        try_block_on(register(settings, &registrar))?
     };
     let text = change.to_text(settings, dry_run);
     let output = RegisterOutput {

@@ -20,7 +20,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::output::{print_diagnostic, print_output};
-use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, upgrade};
+use super::{AgentCliCommandError, CommandResult, call_daemon, try_block_on, upgrade};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -46,7 +46,7 @@ pub(super) fn perform(
     config: &Path,
     account: &Remount,
 ) -> Result<RemountOutput, AgentCliCommandError> {
-    let (old, new) = block_on(async {
+    let (old, new) = try_block_on(async {
         let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
         // Reload the settings, because they may have changed while this command waited for the lock.
         let reloaded =
@@ -58,7 +58,7 @@ pub(super) fn perform(
         })?;
         let new = RemountShareCommand { settings: &reloaded, config, share: &share }.run(account).await?;
         Ok::<_, AgentCliCommandError>((share, new))
-    })??;
+    })?;
     Ok(RemountOutput {
         node_id: settings.node.clone(),
         source: source_of(&new),

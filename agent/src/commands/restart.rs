@@ -12,7 +12,9 @@ use forest_core::streams::ServerOperation;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report, forward};
+use super::{
+    AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report, forward, try_block_on,
+};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::{ControlRequest, EmptyStoreAccepted};
@@ -40,7 +42,7 @@ pub(super) fn approve(settings: &AgentSettings, options: RestartOptions) -> Resu
 
 pub(super) fn plan(settings: &AgentSettings) -> Result<NodeDataGuard, AgentCliCommandError> {
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
-    block_on(daemon_report(settings))??;
+    try_block_on(daemon_report(settings))?;
     block_on(NodeDataGuard::check_restart(settings))
 }
 
@@ -56,7 +58,7 @@ pub(super) fn accept_empty_store(
         return Ok(block_on(NodeDataGuard::check(settings, &operation))?.print_dry_run(common.json));
     }
     let EmptyStoreAccepted { report, lost_streams } =
-        block_on(call_daemon(settings, ControlRequest::AcceptEmptyStore { timeout }))??;
+        try_block_on(call_daemon(settings, ControlRequest::AcceptEmptyStore { timeout }))?;
     // The daemon keeps the list until a command has received it, so an interrupt does not lose it.
     if let Err(fault) = block_on(call_daemon::<()>(settings, ControlRequest::MarkStoreLossReported))? {
         print_diagnostic(&format!("failed to record that the lost streams were reported: {fault}"));
@@ -71,7 +73,8 @@ pub(super) fn ignore_full_disk(
     common: &CommonArgs,
     timeout: Duration,
 ) -> CommandResult {
-    let report: HealthReport = block_on(call_daemon(settings, ControlRequest::IgnoreFullDisk { timeout }))??;
+    let report: HealthReport =
+        try_block_on(call_daemon(settings, ControlRequest::IgnoreFullDisk { timeout }))?;
     print_result(common, &report, None);
 
     if !common.json {

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
     connect, declarations, forget, install, leave, notify, output, pin, remount, require_readable_state,
-    restart, streams, uninstall, upgrade, verify,
+    restart, streams, try_block_on, uninstall, upgrade, verify,
 };
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -164,7 +164,7 @@ fn send_result(output: impl Serialize) -> Result<(), AgentCliCommandError> {
 }
 
 fn wake_daemon(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
-    Ok(block_on(call_daemon(settings, ControlRequest::Reconcile))??)
+    try_block_on(call_daemon(settings, ControlRequest::Reconcile))
 }
 
 fn deliver_document(
@@ -183,7 +183,7 @@ fn close_sequence_gap(
     settings: &AgentSettings,
     rpc::CloseSequenceGap { stream, consumers, dry_run }: &rpc::CloseSequenceGap,
 ) -> Result<Option<SequenceGap>, AgentCliCommandError> {
-    Ok(block_on(async {
+    try_block_on(async {
         let nats = connect(settings, Reason::ConsumerAhead).await?;
         let (verb, result) = if *dry_run {
             ("check", find_gap(&nats, stream, consumers).await)
@@ -193,7 +193,7 @@ fn close_sequence_gap(
         result.map_err(|err| {
             Fault::new(Reason::ConsumerAhead, format!("failed to {verb} the consumers of {stream}: {err}"))
         })
-    })??)
+    })
 }
 
 fn reboot() -> Result<(), AgentCliCommandError> {

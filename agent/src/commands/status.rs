@@ -13,7 +13,7 @@ use forest_core::health::{
 use serde_json::Value;
 
 use super::output::{print_json, print_sanitized, should_use_colour, styled_table};
-use super::{CommandResult, ProcessEnv, block_on, call_daemon};
+use super::{CommandResult, ProcessEnv, call_daemon, try_block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -25,7 +25,7 @@ pub(super) fn run(
     wait: Option<Duration>,
 ) -> CommandResult {
     let request = ControlRequest::Status { wait: wait.unwrap_or_default() };
-    let report: HealthReport = block_on(call_daemon(settings, request))??;
+    let report: HealthReport = try_block_on(call_daemon(settings, request))?;
     if common.json {
         print_json(&report);
     } else {
@@ -70,13 +70,15 @@ fn details(report: &HealthReport) -> String {
         ));
     }
 
+    // The report does not say whether the operator must name the machine of a new node.
+    let needs_machine = false;
     let stream_health = report.jetstream.iter().filter_map(|usage| usage.stream_health.as_ref());
     for problem in stream_health.flat_map(|health| &health.problems) {
         let description = sanitize::line(&problem.describe_with_nodes());
         text.push_str(&format!(
             "\n\nstreams: [{}] {description}; {}",
             problem.reason,
-            problem.remedy(report.forest_id.as_str(), false).next
+            problem.remedy(report.forest_id.as_str(), needs_machine).next
         ));
     }
     for note in &report.notes {

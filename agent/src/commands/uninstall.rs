@@ -22,7 +22,7 @@ use super::install::{
     systemctl, unit,
 };
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on};
+use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, try_block_on};
 use crate::cli::CommonArgs;
 use crate::config::{AgentSettings, ConfigError};
 use crate::firewall::tools::SystemFirewallTools;
@@ -107,7 +107,7 @@ pub(super) fn perform(
     remove_units(&mut report).map_err(|err| AgentCliCommandError::new(Reason::UninstallFailed, err))?;
     let log_dir = StateFileKind::Logs.path(settings);
     let had_logs = log_dir.exists();
-    let _lock = block_on(stop_orphaned_children(settings, environment))??;
+    let _lock = try_block_on(stop_orphaned_children(settings, environment))?;
 
     let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
     let firewall = block_on(remove_firewall_rules(settings, tools))?;

@@ -27,6 +27,7 @@ use super::data_guard::NodeDataGuard;
 use super::output::{print_diagnostic, print_output, print_warning};
 use super::{
     AgentCliCommandError, CommandResult, ProcessEnv, block_on, call_daemon, daemon_report, install, restart,
+    try_block_on,
 };
 use crate::cli::{CommonArgs, UpgradeArgs};
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
@@ -85,12 +86,12 @@ pub(super) fn perform(
     environment: &ProcessEnv,
     request: &Upgrade,
 ) -> Result<HealthReport, AgentCliCommandError> {
-    let _lock = block_on(acquire_upgrade_lock(settings, request.restart.wait))??;
+    let _lock = try_block_on(acquire_upgrade_lock(settings, request.restart.wait))?;
     // The previous holder of the lock may have edited the file.
     let settings = &AgentSettings::load(config)?;
     let upgrade =
         NodeBinariesUpgradeCommand { settings, config, executable: environment.executable.as_deref() };
-    let report = block_on(daemon_report(settings))??;
+    let report = try_block_on(daemon_report(settings))?;
     if request.dry_run {
         return block_on(upgrade.check_binaries(request))?.map(|()| report);
     }
@@ -417,7 +418,8 @@ async fn download_to(
     });
     // Give up on a hung share. The blocked thread exits with this process.
     let result = timeout(total_timeout, result).await.map_err(|_| to_fault("timed out".to_owned()))?;
-    Ok(result.map_err(|err| to_fault(err.to_string()))??)
+    let copied = result.map_err(|err| to_fault(err.to_string()))?;
+    Ok(copied?)
 }
 
 /// Checks that the binary runs on this machine and is a `forest-agent`. Deletes it otherwise.

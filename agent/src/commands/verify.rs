@@ -13,7 +13,7 @@ use forest_jetstream::verify::{VerificationOptions, verify_streams};
 use tokio_util::sync::CancellationToken;
 
 use super::output::{print_diagnostic, print_output, render_table};
-use super::{AgentCliCommandError, CommandResult, block_on, cancel_when_input_ends, connect};
+use super::{AgentCliCommandError, CommandResult, cancel_when_input_ends, connect, try_block_on};
 use crate::agent_client::{AgentClusterObserver, fetch_identity, local_address};
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
@@ -38,7 +38,7 @@ pub(super) fn perform(
         is_throttled: is_scheduled,
     };
     let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
-    let report = block_on(async {
+    let report = try_block_on(async {
         // A stopped agent is the likeliest reason for a stopped server, so it is reported first.
         fetch_identity(observer.0)
             .await
@@ -48,7 +48,7 @@ pub(super) fn perform(
         let result =
             cancel.run_until_cancelled(verify_streams(nats, observer, options, print_diagnostic)).await;
         result.unwrap_or_else(|| Err(Fault::new(Reason::Interrupted, "the verification was cancelled")))
-    })??;
+    })?;
 
     if !is_scheduled
         && request.streams.is_empty()

@@ -28,14 +28,14 @@ pub(super) fn check_nimsforest_ports(
     let uses_default_port =
         |name: &str| is_configured && !is_variable_set(name) && launch_options.env_file.is_none();
 
-    let wildcard =
-        WILDCARD_PORTS.map(|(owner_key, port)| (owner_key, SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))));
+    let wildcard = WILDCARD_PORTS
+        .map(|(owner_key, port)| (Some(owner_key), SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))));
     let loopback = LOOPBACK_PORTS.into_iter().filter(|(name, _)| uses_default_port(name));
-    let loopback = loopback.map(|(_, port)| ("", SocketAddr::from((Ipv4Addr::LOCALHOST, port))));
+    let loopback = loopback.map(|(_, port)| (None, SocketAddr::from((Ipv4Addr::LOCALHOST, port))));
 
     for (owner_key, reserved) in wildcard.into_iter().chain(loopback) {
         let conflicts = |(name, address): &&(&str, SocketAddr)| {
-            *name != owner_key && addresses_conflict(*address, reserved)
+            Some(*name) != owner_key && addresses_conflict(*address, reserved)
         };
         if let Some((name, _)) = addresses.iter().find(conflicts) {
             let message =

@@ -115,13 +115,16 @@ impl CliParseEarlyExit {
             let _ = ui::print_stdout(&format!("{text:#}"));
             return ExitCode::from(CliExitCode::Usage as u8);
         }
-        let exit = match self.error.print() {
-            _ if self.error.use_stderr() => {
-                if is_missing_forest_error(&self.error) {
-                    ui::print_stderr("\nto see the existing forests, run `morpheus list`", "\n");
-                }
-                CliExitCode::Usage
+
+        if self.error.use_stderr() {
+            let _ = self.error.print();
+            if is_missing_forest_error(&self.error) {
+                ui::print_stderr("\nto see the existing forests, run `morpheus list`", "\n");
             }
+            return ExitCode::from(CliExitCode::Usage as u8);
+        }
+
+        let exit = match self.error.print() {
             Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
                 ui::print_stderr(&format!("error: failed to write to standard output: {err}"), "\n");
                 CliExitCode::Failed

@@ -44,11 +44,12 @@ fn scalar_len(text: &str) -> usize {
         Some((_, quote @ ('"' | '\''))) => {
             let mut escaped = false;
             for (index, c) in chars {
-                match c {
-                    _ if escaped => escaped = false,
-                    '\\' if quote == '"' => escaped = true,
-                    _ if c == quote => return index + 1,
-                    _ => {}
+                if escaped {
+                    escaped = false;
+                } else if c == '\\' && quote == '"' {
+                    escaped = true;
+                } else if c == quote {
+                    return index + 1;
                 }
             }
             text.len()

@@ -48,20 +48,30 @@ impl CliCommandContext<'_> {
             }
             result => result?,
         };
-        if registry.forest(forest).is_some() && self.lock_at_start(share, forest).await? {
+        if registry.forest(forest).is_none() {
+            return Ok(registry);
+        }
+
+        let needs_lock = self.lock_at_start(share, forest).await?;
+        if needs_lock {
+            // The previous holder may have changed the registry since it was read.
             return share.read(forest);
         }
         Ok(registry)
     }
 
-    /// Locks `forest` if the command's policy says so, and returns whether it does.
+    /// Locks `forest` if the command's policy says so, and returns whether the policy does. An emergency command
+    /// continues even if it cannot get the lock.
     pub(super) async fn lock_at_start(
         &self,
         share: &RegistryClient,
         forest: &ForestId,
     ) -> Result<bool, CliError> {
-        let is_needed = self.lock.is_needed_at_start();
-        if is_needed && let Err(error) = self.lock.acquire(share, forest).await {
+        if !self.lock.is_needed_at_start() {
+            return Ok(false);
+        }
+
+        if let Err(error) = self.lock.acquire(share, forest).await {
             if !self.lock.is_for_emergency() {
                 return Err(error);
             }
@@ -70,7 +80,7 @@ impl CliCommandContext<'_> {
                 error.message
             ));
         }
-        Ok(is_needed)
+        Ok(true)
     }
 
     /// Reads the registry for a plant of `forest`. A plant that is resumed locks the forest first, because another

@@ -141,18 +141,20 @@ impl Provider {
         let (Some(binaries), Ok(cache)) = (binaries, ArtifactCache::of(record, &self.env)) else {
             return Vec::new();
         };
+
         let mut cached = Vec::new();
         for artifact in binaries.witness.iter().chain([&binaries.engine]) {
-            let result = match self.kind() {
-                _ if cache.contains(artifact) => Ok(()),
-                Some(MachineProviderKind::Hetzner) => {
-                    let path = format!("{}/{}", hetzner::artifacts::SHARE_BIN_DIR, artifact.file);
-                    self.registry_client().open_file(&path).and_then(|file| cache.insert(artifact, file))
-                }
-                // The machines may be gone, and a teardown must not wait for them.
-                _ => continue,
-            };
-            match result {
+            if cache.contains(artifact) {
+                cached.push(artifact.file.clone());
+                continue;
+            }
+            // Other forests have their binaries on machines that may be gone, and a teardown must not wait for them.
+            if self.kind() != Some(MachineProviderKind::Hetzner) {
+                continue;
+            }
+
+            let path = format!("{}/{}", hetzner::artifacts::SHARE_BIN_DIR, artifact.file);
+            match self.registry_client().open_file(&path).and_then(|file| cache.insert(artifact, file)) {
                 Ok(()) => cached.push(artifact.file.clone()),
                 Err(error) => crate::ui::warnings::print(&format!(
                     "failed to keep {} for a restore: {error}",

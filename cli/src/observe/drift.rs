@@ -28,19 +28,8 @@ pub(crate) async fn find_drift(
         )];
     }
 
-    // Only machines with a sign of life are asked, because a login to any other would time out.
     let ask_for_key = async |node: &NodeId| {
-        let is_suspect = match &observed.node(node).report {
-            _ if drift.stopped.contains(node) => !drift.powered_off.contains(node),
-            Some(report) => !is_working_member(report),
-            None if drift.without_store.contains(node) => false,
-            None if forest.provider.is_local() => true,
-            None => {
-                let health = forest.provider.http().health(&forest.target_or_machine(node).ok()?).await;
-                health.is_err_and(|error| error.is_unauthenticated_response())
-            }
-        };
-        if !is_suspect {
+        if !is_alive_but_not_working(forest, observed, &drift, node).await {
             return None;
         }
         Some((node.clone(), forest.query_machine(node, ShowKey).await.ok()?))
@@ -51,4 +40,30 @@ pub(crate) async fn find_drift(
     let keys = join_all(with_machine.map(&ask_for_key)).await;
     drift.keys = keys.into_iter().flatten().collect();
     Ok(drift)
+}
+
+/// Returns whether the machine of `node` shows a sign of life without working as a member. Only such a machine is asked
+/// for its key, because a login to a dead one would time out.
+async fn is_alive_but_not_working(
+    forest: &LocatedForest<'_>,
+    observed: &ObservedForest,
+    drift: &MachineDrift,
+    node: &NodeId,
+) -> bool {
+    if drift.stopped.contains(node) {
+        return !drift.powered_off.contains(node);
+    }
+    if let Some(report) = &observed.node(node).report {
+        return !is_working_member(report);
+    }
+    if drift.without_store.contains(node) {
+        return false;
+    }
+    if forest.provider.is_local() {
+        return true;
+    }
+
+    let Ok(target) = forest.target_or_machine(node) else { return false };
+    let health = forest.provider.http().health(&target).await;
+    health.is_err_and(|error| error.is_unauthenticated_response())
 }

@@ -13,7 +13,7 @@ use forest_core::nats::meta_voters::{MetaVoters, Voter, VoterState};
 use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 
 use crate::error::CliError;
-use crate::machines::NodeMachine;
+use crate::machines::{MachineDrift, NodeMachine};
 use crate::observe::state::{ObservedForest, is_engine_running, node_names, reports_meta_leader};
 
 /// The first version of nats-server with `$JS.API.META.RESCUE`.
@@ -23,16 +23,8 @@ impl ObservedForest {
     /// Returns the voters if starting every node that has its store would not restore the quorum.
     pub(crate) fn lost_quorum(&self) -> Option<LostQuorum> {
         let drift = self.drift.as_ref()?;
-        let is_reached = |node: &NodeId| {
-            let mut peers = self.reports().flat_map(HealthReport::peers);
-            peers.any(|peer| peer.node_id == node.as_str() && (peer.tcp || peer.route))
-        };
         let (survivors, missing): (Vec<_>, Vec<_>) =
-            self.voters().into_iter().partition(|node| match &self.node(node).report {
-                _ if drift.without_store.contains(node) || self.is_stranded_joiner(node) => false,
-                Some(report) => !waits_with_empty_store(report),
-                None => drift.stopped.contains(node) || is_reached(node),
-            });
+            self.voters().into_iter().partition(|node| self.is_surviving_voter(node, drift));
 
         // If no store is left, there is nothing to protect. If all nodes are silent, this machine may be at fault.
         let emptied = missing.iter().filter(|node| drift.without_store.contains(node)).count();
@@ -48,6 +40,23 @@ impl ObservedForest {
             unread: self.unread_survivors(),
             obstacle_to_rescue: self.obstacle_to_rescue(),
         })
+    }
+
+    /// Returns whether the voter `node` still has its store, and either runs or can be started.
+    fn is_surviving_voter(&self, node: &NodeId, drift: &MachineDrift) -> bool {
+        if drift.without_store.contains(node) || self.is_stranded_joiner(node) {
+            return false;
+        }
+        if let Some(report) = &self.node(node).report {
+            return !waits_with_empty_store(report);
+        }
+        if drift.stopped.contains(node) {
+            return true;
+        }
+
+        // A node that this machine cannot reach may still be reachable for its peers.
+        let mut peers = self.reports().flat_map(HealthReport::peers);
+        peers.any(|peer| peer.node_id == node.as_str() && (peer.tcp || peer.route))
     }
 
     /// Returns the refusal of a repair that cannot work without the missing members.

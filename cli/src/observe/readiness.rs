@@ -110,22 +110,31 @@ impl NodeReadinessCriteria {
 
     /// Describes the startup stage of a responding node. The text changes only when the node's state does.
     pub(super) fn describe_stage(&self, report: &HealthReport) -> String {
-        match undiscovered_peer_count(report, self.peers) {
-            _ if self.is_met(report) => "ready".to_owned(),
-            _ if report.step != AgentStep::Ready && report.is_settled() => {
-                format!("step {}", sanitize::line(&report.step.to_string()))
-            }
-            _ if report.step != AgentStep::Ready => {
-                format!("step {}: {}", sanitize::line(&report.step.to_string()), describe_cause(report))
-            }
-            undiscovered if report.is_settled() && undiscovered > 0 => {
-                format!("{undiscovered} of the node's {} peers not found in the registry yet", self.peers)
-            }
-            _ if report.is_settled() && self.has_unneeded_witness(report) => {
-                "removing the witness from the meta group, which no longer needs it".to_owned()
-            }
-            _ => describe_cause(report),
+        if self.is_met(report) {
+            return "ready".to_owned();
         }
+
+        if report.step != AgentStep::Ready {
+            let step = sanitize::line(&report.step.to_string());
+            if report.is_settled() {
+                return format!("step {step}");
+            }
+            return format!("step {step}: {}", describe_cause(report));
+        }
+
+        if report.is_settled() {
+            let undiscovered = undiscovered_peer_count(report, self.peers);
+            if undiscovered > 0 {
+                return format!(
+                    "{undiscovered} of the node's {} peers not found in the registry yet",
+                    self.peers
+                );
+            }
+            if self.has_unneeded_witness(report) {
+                return "removing the witness from the meta group, which no longer needs it".to_owned();
+            }
+        }
+        describe_cause(report)
     }
 }
 

@@ -265,10 +265,10 @@ fn show_progress(
     match outcome {
         Some(NodeReadinessOutcome { failure: None, .. }) => progress.end_wait(node),
         Some(NodeReadinessOutcome { failure: Some(cause), .. }) => progress.set_status(node, cause),
-        _ if stage.phase == NodeStartupPhase::AwaitingAgent => {
+        None if stage.phase == NodeStartupPhase::AwaitingAgent => {
             progress.set_wait(node, WaitKind::Boot, &stage.description);
         }
-        _ => match find_fault(response) {
+        None => match find_fault(response) {
             Some(fault) => progress.set_wait(node, WaitKind::Fault, &fault),
             None => progress.set_wait(node, WaitKind::Normal, &stage.description),
         },

@@ -30,11 +30,11 @@ impl HetznerProvider {
 
         let record = &forest.record;
         let labels = record.forest_labels();
-        let firewalls = tokio::time::timeout(READ_TIMEOUT, self.api()?.firewalls(&labels.forest_selector()))
-            .await
-            .map_err(|_| {
-                CliError::new(Reason::HetznerUnreachable, "Hetzner Cloud did not respond in time")
-            })??;
+        let selector = labels.forest_selector();
+        let Ok(response) = tokio::time::timeout(READ_TIMEOUT, self.api()?.firewalls(&selector)).await else {
+            return Err(CliError::new(Reason::HetznerUnreachable, "Hetzner Cloud did not respond in time"));
+        };
+        let firewalls = response?;
         let Some(firewall) = firewalls.iter().find(|firewall| labels.matches(&firewall.labels)) else {
             return Ok(FirewallReview::default());
         };

@@ -68,21 +68,23 @@ fn next_step(
     };
     require_unlocked(storage_box)?;
 
+    if storage_box.username.is_none() || storage_box.server.is_none() {
+        return Ok(StorageBoxSetupStep::Wait(storage_box.id));
+    }
+
     let missing = storage_box.access_settings.disabled_names();
-    Ok(match (&storage_box.username, &storage_box.server) {
-        (None, _) | (_, None) => StorageBoxSetupStep::Wait(storage_box.id),
-        _ if !missing.is_empty() => {
-            let prompt = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
-            StorageBoxSetupStep::EnableAccess {
-                id: storage_box.id,
-                prompt: if is_managed(&storage_box.labels) { None } else { Some(prompt) },
-            }
-        }
-        _ if is_managed(&storage_box.labels) && !storage_box.protection.delete => {
-            StorageBoxSetupStep::EnableDeleteProtection(storage_box.id)
-        }
-        _ => StorageBoxSetupStep::Ready(Box::new(storage_box.clone())),
-    })
+    if !missing.is_empty() {
+        let prompt = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
+        return Ok(StorageBoxSetupStep::EnableAccess {
+            id: storage_box.id,
+            prompt: if is_managed(&storage_box.labels) { None } else { Some(prompt) },
+        });
+    }
+
+    if is_managed(&storage_box.labels) && !storage_box.protection.delete {
+        return Ok(StorageBoxSetupStep::EnableDeleteProtection(storage_box.id));
+    }
+    Ok(StorageBoxSetupStep::Ready(Box::new(storage_box.clone())))
 }
 
 /// Checks that Hetzner has not locked the Storage Box.

@@ -28,9 +28,14 @@ pub(in crate::machines) fn check_setup(
     if is_selected(SetupCheckArea::Config) {
         let none = "there is none, and only cloud forests need one".to_owned();
         checks.record("config", "file", Ok(path.as_ref().map_or(none, |path| path.display().to_string())));
-        path.inspect(|path| checks.check_file_permissions(path));
+        if let Some(path) = &path {
+            checks.check_file_permissions(path);
+        }
     }
-    if let Some(share) = configured.filter(|_| is_selected(SetupCheckArea::Storage)) {
+
+    if let Some(share) = configured
+        && is_selected(SetupCheckArea::Storage)
+    {
         match share.directory_exists() {
             Ok(true) => checks.check_write_access(&share),
             Ok(false) => {

@@ -212,15 +212,18 @@ impl SshProvider {
     ) -> Result<(), CliError> {
         let connection = self.ssh.connect_to_machine(node, machine).await?;
         connection.identity.require_machine(node, machine)?;
-        let result =
-            match connection.run_script(FIND_INSTALLATION_SCRIPT, &[node.as_str()], b"").await?.trim() {
-                "other" => return Ok(()),
-                "agent" => connection.call(AGENT_PATH, Uninstall { delete_data }).await.map(drop),
-                _ => Ok(()),
-            };
+
+        let installation = connection.run_script(FIND_INSTALLATION_SCRIPT, &[node.as_str()], b"").await?;
+        let uninstalled = match installation.trim() {
+            "other" => return Ok(()),
+            "agent" => connection.call(AGENT_PATH, Uninstall { delete_data }).await.map(drop),
+            _ => Ok(()),
+        };
+
         // The credentials are deleted even if the agent's binary is gone or has failed.
-        let mode = if result.is_ok() { "all" } else { "keep-agent" };
-        result.and(connection.run_script(DELETE_FILES_SCRIPT, &[mode], b"").await.map(drop))
+        let mode = if uninstalled.is_ok() { "all" } else { "keep-agent" };
+        let deleted = connection.run_script(DELETE_FILES_SCRIPT, &[mode], b"").await.map(drop);
+        uninstalled.and(deleted)
     }
 
     /// Builds a node's agent configuration.

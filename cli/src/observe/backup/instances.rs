@@ -239,10 +239,12 @@ pub(crate) async fn existing_backups_warning(document: &ForestDocument) -> Resul
     std::thread::spawn(move || drop(sender.send(repository.ids())));
     let unknown =
         |cause: &str| format!("cannot check from this machine whether {path} already has backups: {cause}");
-    let ids = match tokio::time::timeout(LIST_TIMEOUT, listed).await {
-        Ok(Ok(Ok(ids))) => ids,
-        Ok(Ok(Err(fault))) => return Ok(Some(unknown(&sanitize::line(&fault.message)))),
-        _ => return Ok(Some(unknown("the server does not respond"))),
+    let Ok(Ok(response)) = tokio::time::timeout(LIST_TIMEOUT, listed).await else {
+        return Ok(Some(unknown("the server does not respond")));
+    };
+    let ids = match response {
+        Ok(ids) => ids,
+        Err(fault) => return Ok(Some(unknown(&sanitize::line(&fault.message)))),
     };
 
     let Some(newest) = ids.first() else { return Ok(None) };

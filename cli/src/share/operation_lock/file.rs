@@ -143,8 +143,10 @@ impl LockFile {
         if result.is_ok() {
             let next = unused_name(&self.forest);
             self.write(&next)?;
-            result = share.remove(&std::mem::replace(&mut self.name, next));
+            let previous = std::mem::replace(&mut self.name, next);
+            result = share.remove(&previous);
         }
+
         match result {
             Ok(()) => Ok(RenewalOutcome::Renewed),
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(RenewalOutcome::Lost),

@@ -84,12 +84,15 @@ impl ForestTrustCache {
         let source = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let ForestTrustSource { read, last_read } =
             source.ok_or_else(|| unknown("no forest was selected".to_owned()))?;
+
         let mut last_read = last_read.lock().await;
-        if let Some((read_at, result)) = last_read.as_ref()
-            && read_at.elapsed() < if result.is_ok() { max_age } else { MIN_RELOAD_INTERVAL }
-        {
-            return result.clone();
+        if let Some((read_at, result)) = last_read.as_ref() {
+            let lifetime = if result.is_ok() { max_age } else { MIN_RELOAD_INTERVAL };
+            if read_at.elapsed() < lifetime {
+                return result.clone();
+            }
         }
+
         // Blocking this thread would make the requests in progress time out.
         let result = tokio::task::spawn_blocking(move || read()).await;
         let result = result.unwrap_or_else(|err| Err(unknown(err.to_string()))).map(Arc::new);

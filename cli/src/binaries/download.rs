@@ -81,10 +81,12 @@ pub async fn get(
     let is_loopback = DownloadSecurityLevel::for_url(url) == DownloadSecurityLevel::Loopback;
     let builder = http::client_builder(ProxyPolicy::unless_loopback(is_loopback), system_roots::load());
     let client = builder.connect_timeout(timeout).read_timeout(timeout).redirect(redirects).build()?;
+
     let mut response = client.get(url.clone()).send().await?;
     if !response.status().is_success() {
         return Err(DownloadError::Status(response.status()));
     }
+
     let total = response.content_length().unwrap_or_default();
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {

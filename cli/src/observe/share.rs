@@ -59,11 +59,13 @@ impl<'a> AuditedForest<'a> {
         let provider = &opened.provider;
         let share = provider.registry_client();
         let id = &opened.record.id;
+
         let mut forest = opened.locate().await;
         let mut probes = provider.http().probe_for_display(&forest.nodes.targets).await;
         let own_copy = || share.read_sealed_copy(id).map(|copy| copy.summary());
         let located_by = own_copy();
         let mut reading = read_document(&forest, &probes).await;
+
         // A node may also have restored the document on the share since the forest was opened.
         let registry = share.read(id)?;
         if let Some(record) = ForestRecord::read(share, &registry, id)?
@@ -73,6 +75,7 @@ impl<'a> AuditedForest<'a> {
             probes = provider.http().probe_for_display(&forest.nodes.targets).await;
             reading = read_document(&forest, &probes).await;
         }
+
         if reports(&probes).next().is_none() {
             forest.require_known_signer()?;
         }

@@ -191,16 +191,19 @@ impl LocatedForest<'_> {
         let registry_client = self.provider.registry_client();
         let nodes: BTreeSet<&NodeId> = self.record.members.iter().collect();
         let files = join_all(nodes.iter().map(|node| self.export_document(node))).await;
+
         let mut of_nodes = Vec::new();
         for file in files.into_iter().flatten() {
             // A rejected document still counts in the comparison below.
             _ = registry_client.import_signed(id, &file)?;
             of_nodes.extend(exported_content(file));
         }
+
         let sealed = exported_content(registry_client.read_trusted(id)?.file().clone());
         if sealed.is_some_and(|own| most_have_content(&own, of_nodes)) {
             return Ok(());
         }
+
         let message = format!(
             "the nodes of {id} do not confirm the content of this machine's signed document, which may be a replayed \
              one; nothing was changed"

@@ -225,6 +225,7 @@ impl OperationLock {
         let (stop, stopped) = mpsc::channel();
         let state = self.state.clone();
         state.send_replace(LockState::HeldUntil(Instant::now() + RENEW_TIMEOUT));
+
         let renew = move || {
             while stopped.recv_timeout(RENEW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let deadline = Instant::now() + RENEW_TIMEOUT;
@@ -240,6 +241,7 @@ impl OperationLock {
         };
         let thread =
             thread::Builder::new().name("lock".to_owned()).spawn(renew).map_err(CliError::runtime_setup)?;
+
         let renewal = RenewalThread {
             forest: forest.clone(),
             generation: share_generation(share, forest),

@@ -274,12 +274,14 @@ impl RegistryClient {
         if self.is_built_in {
             self.cache(&self.files.file, None);
         }
+
         let shared_files = [cluster_record::file_paths(forest), signed_document::document_paths(forest)];
         let names = match self.backend.list(RECORD_DIR) {
             Ok(names) => names,
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
             Err(err) => return Err(err.into()),
         };
+
         let paths = names.into_iter().map(|name| format!("{RECORD_DIR}/{name}"));
         let belongs_to_forest = |path: &String| {
             let names = shared_files.iter().flat_map(|files| [&files.file, &files.last_good]);
@@ -289,6 +291,7 @@ impl RegistryClient {
         for path in paths.filter(belongs_to_forest) {
             ignore_not_found(self.backend.remove(&path))?;
         }
+
         // The plant of another forest may be about to write to the directory, so it goes only with the last forest.
         if self.read_unverified().is_ok_and(|registry| registry.forest_names() == [forest.as_str()]) {
             let _ = self.backend.rmdir(RECORD_DIR);

@@ -75,6 +75,7 @@ impl StorageBoxSubaccountManager {
         else {
             return Ok(None);
         };
+
         let mut home = Vec::new();
         if main != username {
             let subaccounts = api.subaccounts(candidate.id, "").await?;
@@ -85,6 +86,7 @@ impl StorageBoxSubaccountManager {
                 own_account.home_directory.split('/').filter(|part| !part.is_empty()).map(str::to_owned),
             );
         }
+
         home.extend(dir_segments.iter().cloned());
         let home = home.join("/");
         if home.is_empty() {

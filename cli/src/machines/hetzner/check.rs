@@ -59,8 +59,10 @@ fn check_config(checks: &mut SetupCheckCollector<'_>) {
     let path_text = path.display().to_string();
     checks.record("config", "file", config.map(|_| path_text));
     checks.check_file_permissions(&path);
+
     let machine = load_machine_config(&path, checks.env).map_err(CliError::from);
     checks.record("config", "machine", machine.map(|machine| describe_machine_config(&machine)));
+
     let storage = registry::load_storage_box(&path, checks.env).map_err(CliError::from).and_then(|storage| {
         let registry::StorageBoxConfig { location, share, .. } = storage.ok_or_else(|| {
             let message = "registry.type is not storagebox; cloud forests need a share that both the CLI \
@@ -86,6 +88,7 @@ async fn check_network(checks: &mut SetupCheckCollector<'_>) {
         }
     };
     checks.record("network", "ipv6", connectivity.map(str::to_owned));
+
     // This check needs no share, and no configuration if the token is in the environment.
     let result = async {
         let api = context::open_cloud_client(path.as_deref(), checks.env)?;

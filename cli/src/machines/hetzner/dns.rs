@@ -85,6 +85,7 @@ impl DesiredRecords {
                     .collect(),
             }));
         }
+
         for set in sets {
             let is_allowed = |ip| names.contains(&set.name.as_str()) && self.allowed.contains(&ip);
             let mut stale = DnsRecordSet { ttl: None, ..set.clone() };
@@ -93,6 +94,7 @@ impl DesiredRecords {
             });
             changes.push(DnsChange::Remove(stale));
         }
+
         changes.retain(|(DnsChange::Add(set) | DnsChange::Remove(set))| !set.records.is_empty());
         changes
     }

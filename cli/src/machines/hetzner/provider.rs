@@ -214,6 +214,7 @@ impl Machines for HetznerProvider {
         };
         let inventory = CloudInventory::fetch(api, &forest_labels).await?.owned_by(&forest_labels);
         let servers = inventory.servers.iter().filter(|server| server.name == node.as_str());
+
         // Delete the server even if deleting its account fails, because the server costs money.
         let account_result = self
             .delete_node_accounts(&forest_labels, &inventory.servers, |other| other == node.as_str())
@@ -222,6 +223,7 @@ impl Machines for HetznerProvider {
         delete_servers(api, &ids, SERVER_DELETE_TIMEOUT)
             .await
             .map_err(|err| explain_remaining_server(err.into()))?;
+
         // Hetzner gives the server's addresses to other customers.
         let firewall_result = self.update_firewall(record).await;
         account_result.and(firewall_result).map_err(|err| {
@@ -230,6 +232,7 @@ impl Machines for HetznerProvider {
             );
             err.context(context)
         })?;
+
         // A node that never had a server has not received its password.
         PendingSubaccountPasswords::new(&self.env, &forest_labels)?.delete(node, SubaccountDelivery::UserData)
     }

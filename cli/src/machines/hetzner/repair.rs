@@ -19,6 +19,7 @@ impl HetznerProvider {
     /// Compares the servers and registry entries of a located forest with its members, and remembers the result.
     pub(super) async fn find_drift(&self, forest: &LocatedForest<'_>) -> Result<MachineDrift, CliError> {
         forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+
         let record = &forest.record;
         let registry = self.registry_client.read(&record.id)?;
         let examine = async |node: &NodeId| match self.located_server(record, node) {
@@ -26,6 +27,7 @@ impl HetznerProvider {
             None => ServerCondition::WithoutStore,
         };
         let conditions = join_all(record.present_members().map(examine)).await;
+
         let mut drift = self.find_leftovers(forest).await;
         for (node, condition) in record.present_members().zip(conditions) {
             let advice = silent_machine_advice(&record.id, node);
@@ -44,6 +46,7 @@ impl HetznerProvider {
                 )),
             }
         }
+
         self.drift.replace(drift.clone());
         Ok(drift)
     }

@@ -206,19 +206,24 @@ pub async fn check_access_settings(
         return Ok(None);
     };
     require_unlocked(storage_box)?;
+
     let accounts = if main == username { Vec::new() } else { api.subaccounts(storage_box.id, "").await? };
     let subaccount = accounts.iter().find(|account| account.username.as_deref() == Some(username));
     let subaccount = subaccount.map(|account| (account.id, account.access_settings.disabled_names()));
     let mut missing = storage_box.access_settings.disabled_names();
+
     if fix {
         if !missing.is_empty() {
             wait_for_success(api, api.enable_access(storage_box.id).await?).await?;
         }
-        if let Some((account, _)) = subaccount.filter(|(_, missing)| !missing.is_empty()) {
+        if let Some((account, disabled)) = subaccount
+            && !disabled.is_empty()
+        {
             wait_for_success(api, api.enable_subaccount_access(storage_box.id, account).await?).await?;
         }
         return Ok(Some(Vec::new()));
     }
+
     missing.extend(subaccount.into_iter().flat_map(|(_, missing)| missing));
     missing.sort_unstable();
     missing.dedup();

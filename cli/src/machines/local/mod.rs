@@ -204,6 +204,7 @@ impl LocalForestProvider {
     async fn reconfigure_node(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
         let pins = self.registry_client.read_signed(&record.id)?.pins();
         node::write_node_config(&self.layout, record, node, &pins, &ArtifactCache::of(record, &self.env)?)?;
+
         let dir = self.layout.node(&record.id, node);
         let target = probe_target(record, node)?;
         let responds = self.http.health(&target).await.is_ok();
@@ -213,10 +214,12 @@ impl LocalForestProvider {
                 CliError::new(Reason::AgentStart, format!("failed to signal the agent of {node}: {err}"))
             })?;
         }
+
         // An agent that hangs handles the signal when it continues.
         if !responds {
             return Ok(());
         }
+
         // A reload resets the agent's uptime.
         let has_reloaded = || async {
             let health = self.http.health(&target).await;
@@ -225,6 +228,7 @@ impl LocalForestProvider {
         if Poller::new(AGENT_RESTART_TIMEOUT, POLL_INTERVAL).until_true(has_reloaded).await {
             return Ok(());
         }
+
         let message = format!("the agent of {node} did not reload in time");
         let next = format!("see {}", dir.agent_log().display());
         Err(CliError::new(Reason::AgentStart, message).with_next(next))

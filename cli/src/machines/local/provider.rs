@@ -309,8 +309,9 @@ impl Machines for LocalForestProvider {
         let existing_names = &record.launch_options.secrets;
         let new_names = values.iter().map(|(name, _)| name);
         let names: BTreeSet<String> = existing_names.iter().chain(new_names).cloned().collect();
-        let has_no_new_names = names.len() == existing_names.len();
-        if !has_no_new_names {
+        let has_new_names = names.len() != existing_names.len();
+
+        if has_new_names {
             let launch_options = StoredEngineLaunchOptions { secrets: names.into_iter().collect() };
             let record = ForestRecord { launch_options, ..record.clone() };
             deployment::update(&self.registry_client, &record, |document| {
@@ -323,7 +324,8 @@ impl Machines for LocalForestProvider {
                 progress.finish(node.as_str(), "environment variables added");
             }
         }
-        let change = if has_no_new_names { "the changed values" } else { "the new variables" };
+
+        let change = if has_new_names { "the new variables" } else { "the changed values" };
         Ok(format!("run `morpheus node restart {forest}` to apply {change}"))
     }
 }

@@ -195,6 +195,7 @@ impl SshClient {
         let accepted = self.with_cache(|cache| cache.accepted_as.get(destination).cloned());
         let preferred = accepted.or_else(|| self.listed_destination(destination));
         let mut result = self.connect_at(preferred.as_deref().unwrap_or(destination), moved_to).await;
+
         if result.as_ref().is_err_and(is_refused_login) {
             let host = without_user(destination);
             let mut default_user = SshHostSettings::query(&self.commands, host, None).await.user;
@@ -209,9 +210,11 @@ impl SshClient {
                 }
             }
         }
-        let accepted = result.clone()?.target.destination.clone();
+
+        let connection = result?;
+        let accepted = connection.target.destination.clone();
         self.with_cache(|cache| cache.accepted_as.insert(destination.to_owned(), accepted));
-        result
+        Ok(connection)
     }
 
     async fn connect_at(
@@ -224,10 +227,12 @@ impl SshClient {
         if let Some(login) = self.with_cache(|cache| cache.usable_login(&target)) {
             return login.await.1;
         }
+
         let mut settings = self.settings(destination).await;
         if let Some(machine) = self.machine_at(destination) {
             settings.trust_host_keys(&machine.host_keys, &self.known_hosts_dir).await?;
         }
+
         let commands = self.commands.clone();
         let temp_dir = self.temp_dir.clone();
         let key = target.clone();
@@ -235,6 +240,8 @@ impl SshClient {
             let result = SshConnection::open(&commands, target, &settings, &temp_dir).await;
             (Instant::now(), result.map(Arc::new))
         };
+
+        // Another caller may have started a login while this one was reading the settings.
         let login = self.with_cache(|cache| {
             let login = cache.usable_login(&key).unwrap_or_else(|| login.boxed().shared());
             cache.logins.insert(key, login.clone());

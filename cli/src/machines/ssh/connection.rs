@@ -273,6 +273,7 @@ impl SshConnection {
             );
             return Err(CliError::new(Reason::SshFailed, message).with_next(next));
         }
+
         let socket = self.dir.path().join(port.to_string());
         let mut forwarded_ports = self.forwarded_ports.lock().await;
         if !forwarded_ports.contains(&port) {

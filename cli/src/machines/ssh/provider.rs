@@ -112,6 +112,7 @@ impl Machines for SshProvider {
             Ok(inventory) => Ok(self.locate_machines(registry, record, &inventory.machines).await),
             Err(error) => Err(error),
         };
+
         let entries = registry.entries(&record.id);
         let mut targets = Vec::new();
         let mut absent = Vec::new();
@@ -130,6 +131,7 @@ impl Machines for SshProvider {
                 }
             }
         }
+
         NodeDiscoveryResult { targets, absent, hosts, machines, ..NodeDiscoveryResult::default() }
     }
 

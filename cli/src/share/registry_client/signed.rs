@@ -567,6 +567,7 @@ impl RegistryClient {
                 format!("this machine's key {} is not an operator key of {forest}", key.public_key());
             return Err(key_error(forest, &problem));
         }
+
         next.counter = current.counter.checked_add(1).ok_or_else(|| {
             let message = format!(
                 "the signed document of {forest} has the highest possible counter, so an operator key was \

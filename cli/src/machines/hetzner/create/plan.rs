@@ -222,9 +222,11 @@ fn prerequisite_steps(
             steps.push(ServerCreationStep::UploadSshKey(key.clone()));
         }
     }
+
     let mut groups: BTreeSet<String> = assign_placement_groups(desired, inventory).into_values().collect();
     groups.retain(|name| inventory.placement_groups.iter().all(|group| group.name != *name));
     steps.extend(groups.into_iter().map(ServerCreationStep::CreatePlacementGroup));
+
     if let Some(firewall) = inventory.firewalls.first() {
         let rules = desired.firewall.updated_rules(&inventory.servers, &firewall.rules);
         if !are_rules_equivalent(&firewall.rules, &rules) {

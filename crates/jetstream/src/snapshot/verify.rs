@@ -104,7 +104,8 @@ async fn verify_snapshot(
             TransferStage::Checking,
             record.contents.bytes,
         );
-        let stored = FrameReader::new(SnapshotFile(restorer.source.open(&record.name)?));
+        let file = restorer.source.open(&record.name).map_err(SnapshotError::from_io)?;
+        let stored = FrameReader::new(SnapshotFile(file));
         let served = SnapshotFile(download_snapshot(restorer.nats, &record.name, scratch_dir).await?);
         let equal_messages = compare_messages(stored, FrameReader::new(served), meter).await?;
 
@@ -124,15 +125,17 @@ async fn verify_snapshot(
 /// Returns an unnamed file in `dir` with a snapshot of `stream`. The server gives up on a reader that pauses for five
 /// seconds, so the snapshot cannot be read at the pace of the backup.
 async fn download_snapshot(nats: &NatsClient, stream: &str, dir: &Path) -> Result<File, SnapshotError> {
-    let mut file = tempfile::tempfile_in(dir)?;
+    let file_error = |cause| SnapshotError::TempFile { dir: dir.to_owned(), cause };
+    let mut file = tempfile::tempfile_in(dir).map_err(file_error)?;
+
     let mut download = SnapshotDownload::start(nats, stream, false).await?;
     loop {
         let chunk = download.next_chunk().await?;
         if chunk.is_empty() {
-            file.rewind()?;
+            file.rewind().map_err(file_error)?;
             return Ok(file);
         }
-        file.write_all(&chunk)?;
+        file.write_all(&chunk).map_err(file_error)?;
     }
 }
 

@@ -144,7 +144,7 @@ pub(super) async fn copy_stream(
         consumers: live.consumers.iter().map(track).collect(),
     };
 
-    sink.start_file(SnapshotFileKind::Archive)?;
+    sink.start_file(SnapshotFileKind::Archive).map_err(SnapshotError::from_io)?;
     let frames = FrameWriter::<ArchiveFiles<'_>>::new(SnapshotFile(sink), DEFAULT_FRAME_BYTES);
     match method {
         CopyMethod::Snapshot if copies_blocks => copy.copy_store_files(frames).await?,
@@ -518,7 +518,7 @@ async fn start_file(
     kind: SnapshotFileKind,
 ) -> Result<(), SnapshotError> {
     let SnapshotFile(sink) = writer.frames.cut().await?;
-    Ok(sink.start_file(kind)?)
+    sink.start_file(kind).map_err(SnapshotError::from_io)
 }
 
 /// Takes subjects from `missing` and fetches their newest messages until the memory for them is used up. Returns the

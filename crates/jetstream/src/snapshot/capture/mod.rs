@@ -177,7 +177,7 @@ async fn capture_with_retries(
             let method = CopyMethod::ChangeRequests;
             match copy_stream(nats, &live, stream, method, plan.clone(), sink, progress).await {
                 Ok(outcome) => return Ok(outcome),
-                Err(err @ SnapshotError::File(_)) => return Err(err),
+                Err(err) if err.is_file_failure() => return Err(err),
                 Err(err) => tracing::debug!(stream, "reading the whole stream: {err}"),
             }
         }
@@ -186,7 +186,7 @@ async fn capture_with_retries(
             if failures < MAX_SNAPSHOT_ATTEMPTS { CopyMethod::Snapshot } else { CopyMethod::MessageRequests };
         match copy_stream(nats, &live, stream, method, plan, sink, progress).await {
             Ok(outcome) => return Ok(outcome),
-            Err(err) if method == CopyMethod::MessageRequests || matches!(err, SnapshotError::File(_)) => {
+            Err(err) if method == CopyMethod::MessageRequests || err.is_file_failure() => {
                 return Err(err);
             }
             Err(err) => {

@@ -52,14 +52,18 @@ impl<R: Read> ChunkSource for SnapshotFile<R> {
         // Reading never waits for the runtime, so a cancellation would otherwise go unnoticed.
         tokio::task::yield_now().await;
         let mut chunk = Vec::with_capacity(FILE_CHUNK_BYTES);
-        self.0.by_ref().take(FILE_CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+        self.0
+            .by_ref()
+            .take(FILE_CHUNK_BYTES as u64)
+            .read_to_end(&mut chunk)
+            .map_err(SnapshotError::from_io)?;
         Ok(chunk.into())
     }
 }
 
 impl<W: Write> ChunkSink for SnapshotFile<W> {
     async fn write_chunk(&mut self, chunk: Bytes) -> Result<(), SnapshotError> {
-        Ok(self.0.write_all(&chunk)?)
+        self.0.write_all(&chunk).map_err(SnapshotError::from_io)
     }
 }
 
@@ -224,7 +228,7 @@ impl<K: ChunkSink> FrameWriter<K> {
 
     pub(crate) async fn write(&mut self, content: &[u8]) -> Result<(), SnapshotError> {
         for piece in content.chunks(self.frame_bytes) {
-            self.encoder.write_all(piece)?;
+            self.encoder.write_all(piece).map_err(SnapshotError::from_io)?;
             self.send_encoded().await?;
         }
         Ok(())
@@ -255,7 +259,7 @@ impl<K: ChunkSink> FrameWriter<K> {
 
     /// Ends the current frame.
     pub(crate) async fn flush(&mut self) -> Result<(), SnapshotError> {
-        self.encoder.flush()?;
+        self.encoder.flush().map_err(SnapshotError::from_io)?;
         self.send_encoded().await
     }
 

@@ -346,7 +346,7 @@ async fn write_file(
     header.set_size(content.len() as u64);
     // The builder renders only the header and the extension for a long path, which saves a copy of the content.
     let mut builder = tar::Builder::new(Vec::new());
-    builder.append_data(&mut header, path, std::io::empty())?;
+    builder.append_data(&mut header, path, std::io::empty()).map_err(SnapshotError::from_io)?;
     writer.write(builder.get_ref()).await?;
     writer.write(content).await?;
     let padding_bytes = content.len().next_multiple_of(TAR_BLOCK_BYTES) - content.len();

@@ -19,7 +19,7 @@ use crate::client::NatsClient;
 use crate::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
 use crate::observer::ClusterObserver;
 use crate::snapshot::progress::TransferMeter;
-use crate::snapshot::{ProgressCallback, StreamBackupRecord};
+use crate::snapshot::{ProgressCallback, SnapshotError, StreamBackupRecord};
 
 /// Takes streams that were restored with one replica to the counts in `records`, and returns those that have failed.
 pub(super) async fn add_replicas(
@@ -66,7 +66,7 @@ pub(super) async fn add_replicas(
 
     // The mover takes all of its streams back if one fails.
     let Err(error) = result else { return StreamFailures::new() };
-    goals.into_keys().map(|name| (name, error.clone().into())).collect()
+    goals.into_keys().map(|name| (name, SnapshotError::Replication(error.clone()))).collect()
 }
 
 /// Returns whether the stream has work that stops when it is scaled up, and that a new leader resumes. For a mirror, see

@@ -45,7 +45,8 @@ pub(crate) async fn send_snapshot(
     sink: impl ChunkSink,
     mut on_message: impl FnMut(&SnapshotMessage<'_>),
 ) -> Result<(), SnapshotError> {
-    let mut reader = FrameReader::new(SnapshotFile(source.open(&restored.name)?));
+    let file = source.open(&restored.name).map_err(SnapshotError::from_io)?;
+    let mut reader = FrameReader::new(SnapshotFile(file));
     let may_sync_messages = restored.format == SnapshotFormat::Archive && !restored.is_in_memory();
     let mut frames = FrameWriter::new(sink, DEFAULT_FRAME_BYTES);
 

@@ -55,8 +55,10 @@ impl HetznerClient {
                 return Ok(actions_by_id);
             }
 
+            let interval = min_interval.max(poller.elapsed() / 20);
+            let has_time_left = poller.with_interval(interval).pause().await;
             // A process that was paused right at the start must still ask once.
-            if !poller.with_interval(min_interval.max(poller.elapsed() / 20)).pause().await && has_polled {
+            if !has_time_left && has_polled {
                 let commands: Vec<&str> =
                     actions_by_id.values().filter(is_running).map(|action| action.command.as_str()).collect();
                 return Err(HetznerApiError::ActionTimeout {

@@ -160,10 +160,13 @@ impl NatsClient {
         let weak_owners = Arc::downgrade(&owners);
         let is_first = AtomicBool::new(true);
         // The library also applies this delay before the first connection attempt.
-        let delay = move |_| match weak_owners.strong_count() {
-            0 => end_connection_task(),
-            _ if is_first.swap(false, Ordering::Relaxed) => Duration::ZERO,
-            _ => RECONNECT_DELAY,
+        let delay = move |_| {
+            if weak_owners.strong_count() == 0 {
+                end_connection_task();
+            }
+
+            let is_first_attempt = is_first.swap(false, Ordering::Relaxed);
+            if is_first_attempt { Duration::ZERO } else { RECONNECT_DELAY }
         };
 
         let options = options

@@ -300,7 +300,7 @@ impl WebDavBackend {
 
     /// Returns whether the WebDAV server honours `If-Match`. The first call tests this on the file at `path`, which is
     /// overwritten with `bytes` if the server ignores the header.
-    fn if_match_support(&self, path: &str, bytes: &[u8]) -> Result<bool, RegistryBackendError> {
+    fn probe_if_match(&self, path: &str, bytes: &[u8]) -> Result<bool, RegistryBackendError> {
         if let Some(is_supported) = self.if_match_support.get() {
             return Ok(*is_supported);
         }
@@ -506,7 +506,7 @@ impl RegistryBackend for WebDavBackend {
     /// Writes a registry update to a staging file, which proves that the share has space. Publishing sends the bytes
     /// again with PUT.
     fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
-        if self.if_match_support(path, bytes)? {
+        if self.probe_if_match(path, bytes)? {
             return self.put(RegistryBackendOp::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
         }
         // A server that ignores `If-Match` would create a missing file. Check first to avoid a harmless but stray file

@@ -187,6 +187,7 @@ impl HttpTransport for WebDavClient {
             // Otherwise the request has no `Content-Length`, and nginx does not create the file.
             request = request.header(CONTENT_LENGTH, 0);
         }
+
         let response_future = send_and_read(request.body(body), max_bytes);
         let response = self.runtime.block_on(response_future);
         let response = response.unwrap_or_else(|| {
@@ -203,6 +204,7 @@ async fn send_and_read(
     max_bytes: u64,
 ) -> Result<HttpResponse, HttpTransportError> {
     let response = request.send().await.map_err(|err| classify_error(&err))?;
+
     let header = |headers: &HeaderMap, name| {
         headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
     };
@@ -215,6 +217,7 @@ async fn send_and_read(
         location: header(headers, LOCATION),
         body: Vec::new(),
     };
+
     if content_length > max_bytes {
         return Err(HttpTransportError::ResponseTooLarge(content_length, max_bytes));
     }
@@ -231,17 +234,20 @@ async fn send_and_read(
 /// Classifies an HTTP client error by its root cause. The rest of the error chain adds little besides the URL.
 fn classify_error(err: &reqwest::Error) -> HttpTransportError {
     let failure = RequestFailure::new(err);
-    match failure.kind {
-        RequestFailureKind::Tls | RequestFailureKind::Certificate(_) => HttpTransportError::Tls(failure),
-        _ if err.is_dns() => HttpTransportError::DnsFailed,
-        _ if err.is_connect() && err.is_timeout() => {
-            HttpTransportError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))
-        }
-        _ if err.is_connect() => HttpTransportError::ConnectFailed(failure.message),
-        _ if err.is_timeout() => {
-            HttpTransportError::NoResponse(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
-        }
-        _ => HttpTransportError::NoResponse(failure.message),
+    if matches!(failure.kind, RequestFailureKind::Tls | RequestFailureKind::Certificate(_)) {
+        return HttpTransportError::Tls(failure);
+    }
+    if err.is_dns() {
+        return HttpTransportError::DnsFailed;
+    }
+
+    let timeout = if err.is_connect() { CONNECT_TIMEOUT } else { REQUEST_TIMEOUT };
+    let cause =
+        if err.is_timeout() { format!("timed out after {} s", timeout.as_secs()) } else { failure.message };
+    if err.is_connect() {
+        HttpTransportError::ConnectFailed(cause)
+    } else {
+        HttpTransportError::NoResponse(cause)
     }
 }
 

@@ -30,15 +30,28 @@ impl Capacity<'_> {
     }
 
     /// Refuses the steps that find no room, and notes whether they need that of the streams which shrink or are deleted.
-    pub(super) fn check(&self, plan: &mut DeclarationSteps, inventory: Option<&StreamInventory>) {
-        for needs_room in [false, true] {
-            plan.needs_room = needs_room;
-            let mut refusals = self.check_accounts(plan);
-            refusals.extend(inventory.into_iter().flat_map(|inventory| self.check_nodes(plan, inventory)));
-            if refusals.is_empty() || needs_room {
-                return plan.refusals.extend(refusals);
-            }
+    pub(super) fn find_room(&self, plan: &mut DeclarationSteps, inventory: Option<&StreamInventory>) {
+        plan.needs_room = false;
+        if self.refusals(plan, inventory).is_empty() {
+            return;
         }
+
+        plan.needs_room = true;
+        let refusals = self.refusals(plan, inventory);
+        plan.refusals.extend(refusals);
+    }
+
+    /// Returns the refusals for lack of room. The room that the plan frees counts only if `plan.needs_room` is set.
+    fn refusals(
+        &self,
+        plan: &DeclarationSteps,
+        inventory: Option<&StreamInventory>,
+    ) -> Vec<DeclarationRefusal> {
+        let mut refusals = self.check_accounts(plan);
+        if let Some(inventory) = inventory {
+            refusals.extend(self.check_nodes(plan, inventory));
+        }
+        refusals
     }
 
     fn replicas(&self, config: &StreamConfig) -> usize {

@@ -242,7 +242,7 @@ impl DeclaredStreams {
             return Ok((plan, existing));
         }
 
-        self.check_capacity(&mut plan, &Capacity { request, existing: &existing }).await;
+        self.plan_capacity(&mut plan, &Capacity { request, existing: &existing }).await;
         if request.pending.engine {
             plan.warnings.insert(
                 "whether nats-server accepts the streams is checked only after its upgrade".to_owned(),
@@ -263,20 +263,24 @@ impl DeclaredStreams {
         Ok((plan, existing))
     }
 
-    async fn check_capacity(&self, plan: &mut DeclarationSteps, capacity: &Capacity<'_>) {
+    /// Adds the refusals and warnings about the room that the streams need to `plan`.
+    async fn plan_capacity(&self, plan: &mut DeclarationSteps, capacity: &Capacity<'_>) {
         let mut inventory = None;
         if plan.steps.iter().any(|step| capacity.depends_on_nodes(step)) {
-            let reading = match capacity.request.pending.nodes {
-                true => Err("are checked only after the nodes have changed".to_owned()),
-                false => self.observer.inventory().await.map_err(|err| format!("were not checked: {err}")),
-            };
-            inventory = reading
-                .map_err(|cause| {
-                    plan.warnings.insert(format!("the placement and the size of the streams {cause}"))
-                })
-                .ok();
+            let subject = "the placement and the size of the streams";
+            if capacity.request.pending.nodes {
+                plan.warnings.insert(format!("{subject} are checked only after the nodes have changed"));
+            } else {
+                match self.observer.inventory().await {
+                    Ok(reading) => inventory = Some(reading),
+                    Err(err) => {
+                        plan.warnings.insert(format!("{subject} were not checked: {err}"));
+                    }
+                }
+            }
         }
-        capacity.check(plan, inventory.as_deref());
+
+        capacity.find_room(plan, inventory.as_deref());
         if plan.needs_room && !plan.deletions.is_empty() {
             plan.warnings.insert(
                 "the removed streams are deleted first, because the others need their room".to_owned(),

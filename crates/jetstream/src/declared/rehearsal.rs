@@ -36,9 +36,12 @@ impl RehearsalClients {
             let results = stream::iter(checked).map(async |operation| (operation, self.run(operation).await));
             let results: Vec<_> = results.buffered(MAX_CONCURRENT_STREAMS).collect().await;
             for (Operation { stream, key, .. }, result) in results {
+                // The first refusal of an object is the cause of any later one.
+                if plan.refusal_of(key).is_some() {
+                    continue;
+                }
+
                 match result {
-                    // The first refusal of an object is the cause of any later one.
-                    _ if plan.refusal_of(key).is_some() => {}
                     Ok(overridden) => plan.refusals.extend(overridden),
                     Err(NatsRequestErrorCause::Api(error))
                         if error.kind() == NatsApiErrorKind::StreamNotFound => {}

@@ -156,9 +156,13 @@ impl ReplicaMover {
     pub async fn roll_back(&mut self) {
         let changed = self.moves.iter().filter(|(_, tracker)| tracker.has_sent_requests());
         let goals: ReplicaGoals = changed.map(|(name, _)| (name.clone(), ReplicaGoal::default())).collect();
-        if !goals.is_empty()
-            && timeout(ROLLBACK_TIMEOUT, self.run_rounds(&goals, |_, _| {})).await != Ok(Ok(()))
-        {
+        if goals.is_empty() {
+            return;
+        }
+
+        let rollback = timeout(ROLLBACK_TIMEOUT, self.run_rounds(&goals, |_, _| {})).await;
+        let is_restored = rollback.is_ok_and(|result| result.is_ok());
+        if !is_restored {
             tracing::info!("some replica counts have not been restored yet");
         }
     }
@@ -199,15 +203,20 @@ impl ReplicaMover {
     ) -> BTreeMap<String, MoveStatus> {
         self.moves.retain(|name, tracker| goals.get(name) == Some(tracker.goal()));
         let held = self.claims.claim(goals.keys().cloned().collect()).await;
+
         let mut requests = Vec::new();
         for (name, goal) in goals {
             let tracker =
                 self.moves.entry(name.clone()).or_insert_with(|| StreamMoveTracker::new(goal.clone()));
+            if matches!(tracker.status, MoveStatus::Failed(_)) {
+                continue;
+            }
+            if inventory.completeness == InventoryCompleteness::Unknown {
+                tracker.wait("the meta leader does not respond".to_owned());
+                continue;
+            }
+
             match inventory.stream(name) {
-                _ if matches!(tracker.status, MoveStatus::Failed(_)) => {}
-                _ if inventory.completeness == InventoryCompleteness::Unknown => {
-                    tracker.wait("the meta leader does not respond".to_owned());
-                }
                 None => tracker.status = MoveStatus::Reached,
                 Some(stream) => {
                     let request = tracker.plan(stream, inventory, &self.options, held.contains(name));
@@ -215,6 +224,7 @@ impl ReplicaMover {
                 }
             }
         }
+
         self.send_all(inventory, requests).await;
         self.moves.iter().map(|(name, tracker)| (name.clone(), tracker.status.clone())).collect()
     }

@@ -116,8 +116,12 @@ impl StreamMoveTracker {
         });
         self.readings = Some((first, stream.clone()));
 
+        if !is_claimed {
+            self.wait("another agent is moving it".to_owned());
+            return None;
+        }
+
         match step {
-            _ if !is_claimed => self.wait("another agent is moving it".to_owned()),
             MoveStep::Done => {
                 self.status = MoveStatus::Reached;
                 self.progressed_at = Instant::now();

@@ -61,13 +61,17 @@ pub(crate) struct ExpiryTally {
 
 impl ExpiryTally {
     pub(crate) fn observe(&mut self, config: &StreamConfig, message: &SnapshotMessage<'_>) {
-        let lifetime = match MessageTtl::of(message) {
-            _ if header_value(message, b"Nats-Schedule:").is_some() && config.allows_schedules() => {
-                Duration::ZERO
-            }
-            Some(MessageTtl::After(ttl)) if config.allow_msg_ttl => ttl,
-            _ => return,
+        let is_schedule = header_value(message, b"Nats-Schedule:").is_some() && config.allows_schedules();
+        let lifetime = if is_schedule {
+            Duration::ZERO
+        } else if config.allow_msg_ttl
+            && let Some(MessageTtl::After(ttl)) = MessageTtl::of(message)
+        {
+            ttl
+        } else {
+            return;
         };
+
         let second = (message.time_nanos / 1_000_000_000).saturating_add_unsigned(lifetime.as_secs());
         *self.by_minute.entry(second / 60).or_default() += 1;
     }

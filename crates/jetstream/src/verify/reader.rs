@@ -182,12 +182,18 @@ impl ReplicaReader {
 
     /// Reads another batch of the messages up to `last_seq`, unless enough digests are waiting.
     pub(super) async fn fill(&mut self, last_seq: u64) -> NatsResult<()> {
-        let batch = match self.digests.len() {
-            _ if self.is_exhausted => return Ok(()),
-            ..BATCH_MESSAGES => BATCH_MESSAGES,
-            _ if self.pulled_at.elapsed() >= KEEPALIVE_INTERVAL => 1,
-            _ => return Ok(()),
+        if self.is_exhausted {
+            return Ok(());
+        }
+
+        let batch = if self.digests.len() < BATCH_MESSAGES {
+            BATCH_MESSAGES
+        } else if self.pulled_at.elapsed() >= KEEPALIVE_INTERVAL {
+            1
+        } else {
+            return Ok(());
         };
+
         let received = self.received;
         let poller = Poller::new(DELIVERY_TIMEOUT, RETRY_INTERVAL);
         let result = loop {

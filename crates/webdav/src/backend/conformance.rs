@@ -89,7 +89,7 @@ fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> Resul
 
 /// Checks that a read from the WebDAV server returns the contents that were last written to a file.
 fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), RegistryBackendError> {
-    backend.if_match_support(path, b"1")?;
+    backend.probe_if_match(path, b"1")?;
     let expected: &[u8] = b"second write";
     backend.put(RegistryBackendOp::Stage, path, None, expected)?;
     // Retry once because a read may be torn.

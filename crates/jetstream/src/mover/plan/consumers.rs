@@ -20,10 +20,13 @@ pub(super) fn needs_resizing(stream: &InventoryStream, consumer: &InventoryConsu
 
 /// Returns the setting that `consumer` has when no move is in progress.
 fn resting_setting(stream: &InventoryStream, consumer: &InventoryConsumer) -> ReplicaSetting {
+    if consumer.replication.configured.journal.is_none() {
+        return consumer.replication.configured;
+    }
+
     let stream_count = stream.replication.configured.count;
     let desired = desired_count(stream, consumer);
     match desired {
-        _ if consumer.replication.configured.journal.is_none() => consumer.replication.configured,
         1.. if is_queue(stream) => ReplicaSetting::new(stream_count, desired.max(stream_count)),
         _ => ReplicaSetting::new(desired.min(stream_count), desired),
     }
@@ -145,18 +148,17 @@ impl MoveInputs<'_> {
         self.ensure_each(|consumer| {
             let desired = desired_count(self.stream, consumer);
             let count = consumer.replication.configured.count.min(self.group().configured.count);
-            let setting = match count {
+            let setting = if is_queue(self.stream) {
                 // The server would overwrite the count, and 2.15.1 took 12 to 24 s to scale up such a queue.
-                _ if is_queue(self.stream) => ReplicaSetting::new(0, desired),
+                ReplicaSetting::new(0, desired)
+            } else if count == 0 && !is_durable(consumer) && self.protocol() != ReplicaProtocol::Migrating {
                 // Before 2.15, this consumer would get all peers, and then return to one replica that may be empty.
-                0 if !is_durable(consumer) && self.protocol() != ReplicaProtocol::Migrating => {
-                    ReplicaSetting::new(1, desired)
-                }
+                ReplicaSetting::new(1, desired)
+            } else if count > stream_count {
                 // The server overwrites a count that exceeds the stream's, so the journal must be there first.
-                _ if count > stream_count => {
-                    ReplicaSetting { count, journal: Some(ReplicaJournal { desired, scaled_to: count }) }
-                }
-                _ => ReplicaSetting::new(count, desired),
+                ReplicaSetting { count, journal: Some(ReplicaJournal { desired, scaled_to: count }) }
+            } else {
+                ReplicaSetting::new(count, desired)
             };
             ensure_setting(consumer, setting)
         })

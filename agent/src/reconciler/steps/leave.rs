@@ -191,7 +191,7 @@ impl NodeLeaveReconcileStep {
         }
     }
 
-    /// Applies `change` to the cluster record. Returns whether anything was written.
+    /// Applies `change` to the cluster record. Returns whether the change was written.
     async fn update_cluster_record(
         &self,
         share: &ObservedShare,
@@ -200,7 +200,7 @@ impl NodeLeaveReconcileStep {
         self.cluster_records.update(share_dir(share)?, change).await
     }
 
-    /// Records that this node's departure has reached `stage`. Returns whether anything was written.
+    /// Records that this node's departure has reached `stage`. Returns whether the change was written.
     async fn advance_to(&self, stage: NodeLeaveStage, share: &ObservedShare) -> Result<bool, Fault> {
         let node = self.settings.node.clone();
         self.update_cluster_record(share, move |file| file.advance_leave(&node, stage)).await

@@ -2,6 +2,7 @@
 //! locally, and written back if the share has anything else.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use forest_basics::error::format_chain;
@@ -72,7 +73,7 @@ impl ClusterRecordStore {
     }
 
     /// Applies `change` to the verified cluster record under the registry lease, and signs the result. Returns whether
-    /// anything was written.
+    /// the change was written.
     ///
     /// # Errors
     /// Fails if the record cannot be written.
@@ -81,7 +82,17 @@ impl ClusterRecordStore {
         dir: &OpenedShare,
         change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
     ) -> Result<bool, Fault> {
-        self.write(dir, move |_, record| Ok(change(record))).await
+        let has_changed = Arc::new(AtomicBool::new(false));
+        let latest_attempt = Arc::clone(&has_changed);
+        let write = self.write(dir, move |_, record| {
+            let changed = change(record);
+            latest_attempt.store(changed.is_some(), Ordering::Relaxed);
+            Ok(changed)
+        });
+
+        // A write may only have repaired the file, which must not pass for a slot that this node has acquired.
+        let was_written = write.await?;
+        Ok(was_written && has_changed.load(Ordering::Relaxed))
     }
 
     /// Reads the cluster record, and returns the one that is in effect. That is empty before the forest's bootstrap.
@@ -117,7 +128,7 @@ impl ClusterRecordStore {
         self.registrar.run_read(&path, read).await
     }
 
-    /// Like [`Self::update`], for a `change` that needs the verifier or can fail.
+    /// Like [`Self::update`], for a `change` that needs the verifier or can fail. A repair also counts as written.
     async fn write(
         &self,
         dir: &OpenedShare,
@@ -324,5 +335,29 @@ impl ReconcileStep for ClusterRecordStore {
             true => "wrote the cluster record".to_owned(),
             false => "the cluster record is up to date".to_owned(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reconciler::steps::registry::tests::member;
+
+    #[tokio::test]
+    async fn repair_of_the_file_does_not_count_as_the_requested_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = ClusterRecordStore::new(member(dir.path(), ForestLifecycleStatus::Active));
+        let share = store.registrar.open_dir().await.unwrap();
+        let founder = store.registrar.settings.node.clone();
+        let bootstrap = move |file: &ClusterRecordFile| file.bootstrap(&founder, "first", Timestamp::now());
+        assert!(store.update(&share, bootstrap).await.unwrap());
+
+        let read = store.read(&share).await.unwrap();
+        read.verifier.remember_record(&read.view);
+        let path = dir.path().join("share").join(store.paths().file);
+        std::fs::remove_file(&path).unwrap();
+
+        assert!(!store.update(&share, |_| None).await.unwrap());
+        assert!(path.exists(), "the update should have repaired the file");
     }
 }

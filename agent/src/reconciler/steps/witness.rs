@@ -254,7 +254,7 @@ impl QuorumWitnessReconcileStep {
         witness_replicas::move_off_witness(gatherer, &replicas_to_move(observed), name, nodes).await
     }
 
-    /// Applies `change` to the cluster record. Returns whether anything was written.
+    /// Applies `change` to the cluster record. Returns whether the change was written.
     async fn update_cluster_record(
         &self,
         share: &ObservedShare,

@@ -132,7 +132,7 @@ impl EngineReconcileStep {
         self.request_run(ChildProcessControlRequest::Stop { reason: cause.to_owned() });
     }
 
-    /// Applies `change` to the cluster record. Returns whether anything was written.
+    /// Applies `change` to the cluster record. Returns whether the change was written.
     pub(super) async fn update_cluster_record(
         &self,
         share: &ObservedShare,

@@ -37,7 +37,8 @@ pub(super) async fn check_replaceable(forest: &LocatedForest<'_>, old: &NodeId) 
     forest.await_probes(&forest.nodes.targets, ELECTION_TIMEOUT, find_obstacle).await
 }
 
-/// Returns an error if no node reports a meta leader, without which a successor cannot join.
+/// Returns an error unless a node reports a meta leader and reaches a majority of the voters. A successor needs both
+/// to join.
 pub(super) fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Option<CliError> {
     let reports = || probes.iter().filter_map(NodeProbeResult::report);
     // Servers that have lost their majority still name its leader for about ten seconds.
@@ -51,9 +52,12 @@ pub(super) fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Opti
         return None;
     }
 
-    let message = format!(
-        "a new node cannot join {forest}, because no node reports a meta leader; nothing was changed"
-    );
+    let cause = if reports().any(reports_meta_leader) {
+        "too few voters of the meta group are reachable"
+    } else {
+        "no node reports a meta leader"
+    };
+    let message = format!("a new node cannot join {forest}, because {cause}; nothing was changed");
     let next = format!("run `morpheus doctor {forest}` to see how to restore the quorum");
     Some(CliError::new(Reason::QuorumLost, message).or_next(next))
 }
@@ -157,6 +161,19 @@ mod tests {
         for has_witness in [true, false] {
             report_mut(&mut probes[0]).witness = has_witness;
             assert_eq!(find_lost_quorum("grove", &probes).is_none(), has_witness);
+        }
+    }
+
+    #[test]
+    fn refusal_says_whether_the_leader_or_the_votes_are_missing() {
+        let mut probes = [1, 2].map(healthy_probe);
+        kill_node(&mut probes, 1);
+        report_mut(&mut probes[0]).witness = false;
+
+        for (leader, cause) in [(Some("grove-node-1"), "too few voters"), (None, "no node reports")] {
+            report_mut(&mut probes[0]).leader = leader.map(str::to_owned);
+            let refusal = find_lost_quorum("grove", &probes).unwrap();
+            assert!(refusal.message.contains(cause), "{refusal}");
         }
     }
 

@@ -24,13 +24,13 @@ use crate::commands::user::permissions::add_command;
 use crate::config::operator_key::backup_key_notice;
 use crate::config::{SpecSource, load_spec};
 use crate::error::CliError;
-use crate::execute::{ExecutionOptions, LocalInputs, server_options};
+use crate::execute::{ExecutionOptions, server_options};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::dispatch;
 use crate::observe::state::ObservedForest;
 use crate::plan::settings::enforces_local_users;
 use crate::plan::summary::ChangeAction;
-use crate::plan::{Operation, Plan, Target, journal};
+use crate::plan::{Operation, Plan, journal};
 use crate::transport::shell_quote;
 use crate::ui::{CommandResult, format_node_list};
 
@@ -87,30 +87,52 @@ pub(super) async fn run(args: &ApplySpecArgs, cx: &CliCommandContext<'_>) -> Com
     let (spec, source) = load_spec(&args.file)?;
     let operation = ApplyOperation { args, spec, source: Arc::new(source) };
     let ForestSpec { name, provider: requested, .. } = &operation.spec;
+
     dispatch::find_on_machines(&operation.spec, cx).await?;
     let existing = match dispatch::find_forest(name, cx) {
         // A local forest does not depend on the configured share.
         Err(_) if *requested == Some(MachineProviderKind::Local) => None,
         result => result?,
     };
-    let current =
-        existing.as_ref().and_then(|forest| MachineProviderKind::from_name(forest.provider.as_ref()?));
-    if let Some(current) = current.filter(|current| requested.is_some_and(|requested| requested != *current))
-    {
-        let message = format!(
-            "forest {name} already exists with the provider {}, which cannot be changed",
-            current.as_str()
-        );
-        return Err(CliError::new(Reason::NameTaken, message).with_next("choose another name"));
-    }
-    if existing.is_some() {
+
+    if let Some(forest) = &existing {
+        if let Some(provider) = &forest.provider {
+            require_same_provider(&operation.spec, provider)?;
+        }
         dispatch::accept_signers(&operation.spec, cx)?;
         return cx.with_forest(name.as_str(), ForestAccess::Manage, |forest| operation.run(forest, cx)).await;
     }
+
     let config = super::plant::load_config(cx)?;
     let target = requested.or(config.provider).unwrap_or(MachineProviderKind::Local);
     let provider = dispatch::open_provider(target, name, config.engine, cx)?;
     operation.apply(Change::open_or_create(&provider, name, cx, operation.options()).await?).await
+}
+
+/// Fails if `spec` asks for another provider than the one that the forest has.
+fn require_same_provider(spec: &ForestSpec, current_name: &str) -> Result<(), CliError> {
+    let (Some(requested), Some(current)) = (spec.provider, MachineProviderKind::from_name(current_name))
+    else {
+        return Ok(());
+    };
+    if requested == current {
+        return Ok(());
+    }
+
+    let message = format!(
+        "forest {} already exists with the provider {}, which cannot be changed",
+        spec.name,
+        current.as_str()
+    );
+    Err(CliError::new(Reason::NameTaken, message).with_next("choose another name"))
+}
+
+/// Whether the operator has vouched for the spec, which may come from a pull request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SpecTrust {
+    /// The checks that would run its programs or pass on variables are left out.
+    Unconfirmed,
+    Confirmed,
 }
 
 /// One run of `morpheus apply`.
@@ -123,6 +145,8 @@ struct ApplyOperation<'a> {
 impl ApplyOperation<'_> {
     async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, self.options()).await?;
+
+        // From here on, the spec's machines have the ssh accounts that are recorded for them.
         let machines = cx.ssh.with_recorded_accounts(&self.spec.machines);
         change.executor.options.binaries.machines.clone_from(&machines);
         let spec = ForestSpec { machines, ..self.spec.clone() };
@@ -149,7 +173,6 @@ impl ApplyOperation<'_> {
     }
 
     async fn apply(&self, mut change: Change<'_>) -> CommandResult {
-        let cx = change.executor.cx;
         if change.observed.document.unfinished_restore().is_some()
             && self.spec.declared_streams().next().is_some()
         {
@@ -169,24 +192,7 @@ impl ApplyOperation<'_> {
             change.spec_file = self.args.file.file_name().map(|name| name.to_string_lossy().into_owned());
         }
 
-        let is_confirmed = cx.ui.assumes_yes() && !change.executor.options.safety.dry_run;
-        let planned = self.plan(&mut change, is_confirmed).boxed_local().await;
-        let mut plan = planned.map_err(|error| advise_on_rescue(error, &change.observed.document))?;
-        let mut report = change.review(&plan);
-
-        if report.result == ChangeResult::Applied && plan.summary.has_deferred_checks {
-            plan = self.plan(&mut change, true).boxed_local().await?;
-            // The warnings about a running forest name its clients, and would differ too often.
-            let has_new_warning = change.executor.is_new
-                && plan.summary.warnings.iter().any(|warning| !report.plan.warnings.contains(warning));
-            if plan.summary.has_same_effects(&report.plan) && !has_new_warning {
-                report.plan = plan.summary.clone();
-            } else {
-                cx.ui.print_info("the remaining checks have changed the plan");
-                report = change.review(&plan);
-            }
-        }
-
+        let (plan, report) = self.plan_and_review(&mut change).await?;
         let mut report = change.execute(&plan, report).await?;
         if let Some(error) = unconfirmed_nodes_error(&change.observed, report.result) {
             report.fail(error);
@@ -214,19 +220,52 @@ impl ApplyOperation<'_> {
         Ok(report.into_result())
     }
 
-    /// Makes the spec the target, in place of any earlier one, and returns its plan. The spec may come from a pull request,
-    /// so the checks that would trust it are left out until it `is_confirmed`.
-    async fn plan(&self, change: &mut Change<'_>, is_confirmed: bool) -> Result<Plan, CliError> {
+    /// Returns the plan and its review. If checks had to wait for the confirmation, it plans a second time, and asks again if
+    /// they have changed the plan.
+    async fn plan_and_review(&self, change: &mut Change<'_>) -> Result<(Plan, ChangeReport), CliError> {
+        let ui = change.executor.cx.ui;
+        let trust = if ui.assumes_yes() && !change.executor.options.safety.dry_run {
+            SpecTrust::Confirmed
+        } else {
+            SpecTrust::Unconfirmed
+        };
+        let planned = self.plan(change, trust).boxed_local().await;
+        let first_plan = planned.map_err(|error| advise_on_rescue(error, &change.observed.document))?;
+        let mut report = change.review(&first_plan);
+        if !report.has_approved_changes() || !first_plan.summary.has_deferred_checks {
+            return Ok((first_plan, report));
+        }
+
+        let plan = self.plan(change, SpecTrust::Confirmed).boxed_local().await?;
+        // The warnings about a running forest name its clients, and would differ too often.
+        let has_new_warning = change.executor.is_new
+            && plan.summary.warnings.iter().any(|warning| !report.plan.warnings.contains(warning));
+        if plan.summary.has_same_effects(&report.plan) && !has_new_warning {
+            report.plan = plan.summary.clone();
+        } else {
+            ui.print_info("the remaining checks have changed the plan");
+            report = change.review(&plan);
+        }
+        Ok((plan, report))
+    }
+
+    /// Makes the spec the target, in place of any earlier one, and returns its plan.
+    async fn plan(&self, change: &mut Change<'_>, trust: SpecTrust) -> Result<Plan, CliError> {
         let cx = change.executor.cx;
         // A download is never run, so its checks need not wait.
         let names_server = matches!(self.spec.engine.binary, Some(BinaryLocation::File(_)))
             || self.spec.engine.standby_binary.is_some();
 
-        change.target = Target::new(&change.observed);
-        change.executor.inputs = LocalInputs::default();
-        change.executor.is_spec_unconfirmed = !is_confirmed;
-        change.executor.options.binaries.has_unconfirmed_servers = names_server && !is_confirmed;
-        self.check_operators(change)?;
+        let is_unconfirmed = trust == SpecTrust::Unconfirmed;
+        change.executor.is_spec_unconfirmed = is_unconfirmed;
+        change.executor.options.binaries.has_unconfirmed_servers = names_server && is_unconfirmed;
+
+        change.reset_target();
+        if change.executor.is_new {
+            self.add_first_operators(change)?;
+        } else {
+            self.require_same_operators(&change.observed.document)?;
+        }
         match change.target.is_planting() {
             true => self.edit_new_forest(change).await?,
             false => self.edit_existing_forest(change).await?,
@@ -255,55 +294,60 @@ impl ApplyOperation<'_> {
         change.plan().await
     }
 
-    /// Refuses a list of operators that differs from the forest's. A new forest gets the list, which must include this
-    /// machine's key.
-    fn check_operators(&self, change: &mut Change<'_>) -> Result<(), CliError> {
+    /// Adds the listed operators to the plan of a new forest. The list must include this machine's key.
+    fn add_first_operators(&self, change: &mut Change<'_>) -> Result<(), CliError> {
+        let listed = self.spec.operator_keys();
+        if listed.is_empty() {
+            return Ok(());
+        }
+
+        let own = change.executor.forest.provider.registry_client().own_key()?;
+        let lists_own_key = own.is_some_and(|own| listed.contains(own.public_key()));
+        if !lists_own_key {
+            let message = "the list under `operators` lacks this machine's key; nothing was changed";
+            let next = "add the output of `morpheus auth operator key` to it";
+            return Err(CliError::new(Reason::OperatorKey, message).with_next(next));
+        }
+
+        for (name, key) in &self.spec.operators {
+            change.target.summary.add(
+                ChangeAction::Add,
+                format!("operators.{name}"),
+                format!("{key} may sign and read all secrets"),
+            );
+        }
+        Ok(())
+    }
+
+    /// Refuses a list of operators that differs from that of the signed `document`.
+    fn require_same_operators(&self, document: &ForestDocument) -> Result<(), CliError> {
         let forest = &self.spec.name;
         let listed = self.spec.operator_keys();
         if listed.is_empty() {
             return Ok(());
         }
 
-        let (problem, next) = if change.executor.is_new {
-            for (name, key) in &self.spec.operators {
-                change.target.summary.add(
-                    ChangeAction::Add,
-                    format!("operators.{name}"),
-                    format!("{key} may sign and read all secrets"),
-                );
-            }
+        let current = &document.operators;
+        let added = listed
+            .iter()
+            .filter(|key| !current.contains(key))
+            .map(|key| format!("`morpheus auth operator add {forest} {key}`"));
+        let removed = current
+            .iter()
+            .filter(|key| !listed.contains(key))
+            .map(|key| format!("`morpheus auth operator remove {forest} {key}`"));
+        let commands: Vec<_> = added.chain(removed).collect();
+        if commands.is_empty() {
+            return Ok(());
+        }
 
-            let own = change.executor.forest.provider.registry_client().own_key()?;
-            if own.is_some_and(|own| listed.contains(own.public_key())) {
-                return Ok(());
-            }
-            (
-                "lacks this machine's key".to_owned(),
-                "add the output of `morpheus auth operator key` to it".to_owned(),
-            )
-        } else {
-            let current = &change.observed.document.operators;
-            let added = listed
-                .iter()
-                .filter(|key| !current.contains(key))
-                .map(|key| format!("`morpheus auth operator add {forest} {key}`"));
-            let removed = current
-                .iter()
-                .filter(|key| !listed.contains(key))
-                .map(|key| format!("`morpheus auth operator remove {forest} {key}`"));
-            let commands: Vec<_> = added.chain(removed).collect();
-            if commands.is_empty() {
-                return Ok(());
-            }
-
-            let next = format!(
-                "update it from `morpheus auth operator list {forest}`, or have an operator run {}",
-                commands.join(" and ")
-            );
-            (format!("differs from the keys that the nodes of {forest} trust"), next)
-        };
-
-        let message = format!("the list under `operators` {problem}; nothing was changed");
+        let message = format!(
+            "the list under `operators` differs from the keys that the nodes of {forest} trust; nothing was changed"
+        );
+        let next = format!(
+            "update it from `morpheus auth operator list {forest}`, or have an operator run {}",
+            commands.join(" and ")
+        );
         Err(CliError::new(Reason::OperatorKey, message).with_next(next))
     }
 
@@ -334,11 +378,13 @@ impl ApplyOperation<'_> {
                 format!("{} does not exist, so the forest keeps its certificate", files.cert_file.display());
             change.target.summary.notes.push(note);
         }
+
         spec.engine.kind = change.observed.engine_kind();
         let config =
             server_options::read(Some(&change.observed.document), &spec, change.executor.cx.upload_guard())?;
         change.target.set_server_config(config);
         change.target.match_members(&spec, prune, force, &change.observed)?;
+
         let EngineSpec { binary, version, .. } = spec.engine;
         change
             .set_binaries(UpgradeInputs {
@@ -396,10 +442,14 @@ fn users_without_key(target: &ForestDocument) -> Vec<String> {
 
 /// Returns why the forest is not known to match the spec, although the plan had this `result`.
 fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> Option<CliError> {
+    if result != ChangeResult::Unchanged {
+        return None;
+    }
+
     let forest = &observed.document.forest;
     let mut silent = observed.members();
     silent.retain(|node| observed.report(node).is_none());
-    if result == ChangeResult::Unchanged && !silent.is_empty() {
+    if !silent.is_empty() {
         let message = format!(
             "there is nothing to change, but {} did not respond and may still have earlier users and settings",
             format_node_list(&silent)
@@ -407,11 +457,12 @@ fn unconfirmed_nodes_error(observed: &ObservedForest, result: ChangeResult) -> O
         let next = format!("run `morpheus node repair {forest}`");
         return Some(CliError::new(Reason::NotHealthy, message).or_next(next));
     }
+
     let mut unenforced = observed.members();
     unenforced.retain(|node| {
         observed.report(node).is_some_and(|report| !enforces_local_users(report, &observed.document.spec))
     });
-    if result == ChangeResult::Unchanged && !unenforced.is_empty() {
+    if !unenforced.is_empty() {
         let message = format!(
             "there is nothing to change, but clients.local_users is not enforced on {}",
             format_node_list(&unenforced)

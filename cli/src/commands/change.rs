@@ -29,7 +29,7 @@ use self::flags::GivenFlags;
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::config::operator_key;
 use crate::error::CliError;
-use crate::execute::{ExecutionOptions, ExecutionResults, Executor};
+use crate::execute::{ExecutionOptions, ExecutionResults, Executor, LocalInputs};
 use crate::machines::Provider;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::cost::MonthlyCost;
@@ -140,12 +140,14 @@ impl<'a> Change<'a> {
         let mut forest = LocatedForest::locate_live(provider, id).await?;
         let located_by = provider.registry_client().read_signed(id).ok();
         let mut observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
+
         // The nodes had a newer document than the share, and it may name other members.
         if located_by.as_ref() != Some(&observed.document) {
             registry = provider.registry_client().read(id)?;
             forest = LocatedForest::locate_live(provider, id).await?;
             observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
         }
+
         // A member that has yet to join, or that has already left, has no vote and serves no client. Waiting for it would
         // keep a resumed plan from ever reaching the operation that creates or removes it.
         for member in &observed.document.membership.members {
@@ -168,6 +170,12 @@ impl<'a> Change<'a> {
             spec_file: None,
             named: NodeBinaryAndMachineArgs::default(),
         }
+    }
+
+    /// Discards the target and the inputs of any earlier plan, so that the change can be planned again.
+    pub(super) fn reset_target(&mut self) {
+        self.target = Target::new(&self.observed);
+        self.executor.inputs = LocalInputs::default();
     }
 
     /// Returns the plan, after all of its checks. It changes no node.
@@ -265,11 +273,10 @@ impl<'a> Change<'a> {
         mut report: ChangeReport,
     ) -> Result<ChangeReport, CliError> {
         let summary = &plan.summary;
-        if !report.is_approved()
-            || summary.changes.is_empty()
-                && plan.operations.is_empty()
-                && plan.document.operations == self.observed.document.operations
-        {
+        let has_no_work = summary.changes.is_empty()
+            && plan.operations.is_empty()
+            && plan.document.operations == self.observed.document.operations;
+        if !report.is_approved() || has_no_work {
             return Ok(report);
         }
 
@@ -387,6 +394,11 @@ impl ChangeReport {
     /// Returns whether this is neither a dry run nor a refusal.
     pub(super) fn is_approved(&self) -> bool {
         !self.is_dry_run && self.result != ChangeResult::Refused
+    }
+
+    /// Returns whether the plan has changes that may be made. Their result is `Applied` from the review on, unless they fail.
+    pub(super) fn has_approved_changes(&self) -> bool {
+        self.result == ChangeResult::Applied
     }
 
     /// Returns whether the forest is as the command asked, after a real run.

@@ -7,9 +7,7 @@ use forest_basics::binary::{BinaryDownloadUrlAndDigest, EngineKind};
 use forest_basics::binary_location::BinaryLocation;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::registry::Registry;
 use forest_core::rpc::Upgrade;
-use jiff::Timestamp;
 
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
@@ -24,8 +22,8 @@ use crate::machines::Provider;
 use crate::machines::binary_selection::{missing_binary_error, unsigned_binaries_error};
 use crate::machines::discovery::LocatedForest;
 use crate::plan::{BinaryRoles, RollingChange};
+use crate::record::ForestRecord;
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
-use crate::record::{self, ForestRecord};
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 
@@ -41,34 +39,13 @@ pub(crate) async fn inspect_new_binaries(
     may_run_servers: bool,
     ui: &Ui,
 ) -> Result<NodeBinarySet, CliError> {
-    let platform = |architecture: Option<CpuArchitecture>| {
-        let message = format!("the forest-agent for {} is not built for a supported architecture", record.id);
-        let architecture = architecture.ok_or_else(|| CliError::new(Reason::BinaryArchitecture, message))?;
-        Ok::<_, CliError>(TargetPlatform {
-            architecture,
-            image: record.hetzner.image.clone().unwrap_or_default(),
-            is_local: provider.is_local(),
-            may_run_servers,
-        })
-    };
-
     let Some(signed) = &record.binaries else {
         let (agent, engine) = agent.zip(engine).ok_or_else(|| unsigned_binaries_error(record))?;
-        // Each node refuses an agent that it cannot run, so the file may state the architecture.
-        let requirements = elf::parse_requirements(&read_binary(agent)?).ok();
-        let platform = platform(requirements.map(|requirements| requirements.architecture))?;
-
-        let kind = provider.registry_client().read_signed(&record.id)?.spec.engine.kind;
-        let args = NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
-        let config = EngineBinarySelectionConfig {
-            kind: kind.or(Some(EngineKind::NatsServer)),
-            binary: Some(engine.clone()),
-        };
-        let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };
-        return NodeBinarySet::find(&args, &config, platform, downloader).await;
+        return inspect_complete_set(provider, record, agent, engine, may_run_servers, ui).await;
     };
 
-    let platform = platform(CpuArchitecture::from_target_name(&signed.architecture))?;
+    let architecture = CpuArchitecture::from_target_name(&signed.architecture);
+    let platform = target_platform(provider, record, architecture, may_run_servers)?;
     let mut set = NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform };
     if let Some(path) = agent {
         set.insert(BinaryWithSource::from_file(NodeBinaryKind::Agent, path, &set.platform).await?, ui);
@@ -81,6 +58,50 @@ pub(crate) async fn inspect_new_binaries(
         );
     }
     Ok(set)
+}
+
+/// Validates both binaries of a forest that has no signed ones.
+async fn inspect_complete_set(
+    provider: &Provider,
+    record: &ForestRecord,
+    agent: &Path,
+    engine: &BinaryLocation,
+    may_run_servers: bool,
+    ui: &Ui,
+) -> Result<NodeBinarySet, CliError> {
+    // Each node refuses an agent that it cannot run, so the file may state the architecture.
+    let requirements = elf::parse_requirements(&read_binary(agent)?).ok();
+    let architecture = requirements.map(|requirements| requirements.architecture);
+    let platform = target_platform(provider, record, architecture, may_run_servers)?;
+
+    let kind = provider.registry_client().read_signed(&record.id)?.spec.engine.kind;
+    let args = NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
+    let config = EngineBinarySelectionConfig {
+        kind: kind.or(Some(EngineKind::NatsServer)),
+        binary: Some(engine.clone()),
+    };
+    let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };
+    NodeBinarySet::find(&args, &config, platform, downloader).await
+}
+
+/// Returns the platform of the forest's nodes. Fails if the agent's `architecture` is unknown.
+fn target_platform(
+    provider: &Provider,
+    record: &ForestRecord,
+    architecture: Option<CpuArchitecture>,
+    may_run_servers: bool,
+) -> Result<TargetPlatform, CliError> {
+    let Some(architecture) = architecture else {
+        let message = format!("the forest-agent for {} is not built for a supported architecture", record.id);
+        return Err(CliError::new(Reason::BinaryArchitecture, message));
+    };
+
+    Ok(TargetPlatform {
+        architecture,
+        image: record.hetzner.image.clone().unwrap_or_default(),
+        is_local: provider.is_local(),
+        may_run_servers,
+    })
 }
 
 impl Executor<'_> {
@@ -128,37 +149,4 @@ impl Executor<'_> {
         }
         Ok(request)
     }
-}
-
-/// Deletes the binaries that the forest ran before a finished upgrade, unless another forest uses them.
-///
-/// # Errors
-/// Fails if the registry cannot be written.
-pub(crate) fn delete_unused(forest: &LocatedForest<'_>) -> Result<(), CliError> {
-    forest.provider.registry_client().update(|registry| {
-        let files = record::listed_artifacts(registry, &forest.record.id);
-        let next = record::release_old_artifacts(registry, &forest.record, Timestamp::now());
-        delete_files(forest, next.as_ref().unwrap_or(registry), &files)?;
-        Ok(next)
-    })
-}
-
-/// Deletes those `binaries` of a refused upgrade that no forest uses.
-pub(super) fn discard_refused(forest: &LocatedForest<'_>, binaries: &NodeBinaries) {
-    let files: Vec<String> = binaries.all().map(|binary| binary.file.clone()).collect();
-    let discard = |registry: &Registry| delete_files(forest, registry, &files).map(|()| None);
-    if let Err(err) = forest.provider.registry_client().update(discard) {
-        tracing::warn!(%err, "failed to remove the binaries of a refused upgrade");
-    }
-}
-
-/// Deletes those `files` from the share, and all files from the cache, that are neither signed nor listed in `registry`.
-fn delete_files(forest: &LocatedForest<'_>, registry: &Registry, files: &[String]) -> Result<(), CliError> {
-    let LocatedForest { provider, record, .. } = forest;
-    let mut kept = record::listed_artifacts(registry, &record.id);
-    kept.extend(record.artifacts().map(|artifact| artifact.file.clone()));
-    let unused: Vec<String> = files.iter().filter(|file| !kept.contains(file)).cloned().collect();
-    provider.machines.delete_unused_artifacts(registry, &unused);
-    ArtifactCache::of(record, &provider.env)?.retain(&kept);
-    Ok(())
 }

@@ -43,6 +43,7 @@ mod ssh_keys;
 mod start_nodes;
 pub(crate) mod task;
 pub mod teardown;
+mod unused_binaries;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -209,6 +210,7 @@ impl<'a> Executor<'a> {
             // The share may have returned or moved since the command asked for its lock.
             self.cx.lock.acquire(self.share(), &plan.document.forest).await?;
         }
+
         let original = self.document.clone();
         for step in plan.steps(&self.document) {
             if let ExecutionStep::Run(operation) = step
@@ -300,7 +302,7 @@ impl<'a> Executor<'a> {
 
         match operation {
             Operation::Roll(RollingChange { change: NodeChange::Binaries(_), .. }) => {
-                binaries::delete_unused(&self.forest)?;
+                unused_binaries::delete_unused(&self.forest)?;
             }
             Operation::Rescue(_) | Operation::RemoveNodes(_) => self.locate().await?,
             // The new nodes have just become active.
@@ -324,9 +326,12 @@ impl<'a> Executor<'a> {
         }
 
         let ExecutionStep::Run(operation) = step else { return error };
+        // Taking the operation back would need a majority too.
+        if error.reason == Reason::ChangeUncommitted {
+            return self.advise_on_unfinished(operation, error);
+        }
+
         match operation {
-            // Taking the operation back would need a majority too.
-            _ if error.reason == Reason::ChangeUncommitted => {}
             Operation::Roll(roll)
                 if is_harmful
                     && !roll.is_rollback
@@ -407,9 +412,11 @@ impl<'a> Executor<'a> {
             // A node that stays after all gets its DNS records back.
             return self.publish_addresses(&[]).await.map(drop);
         }
+
         self.inputs.new_binaries = None;
         // The comparison would report what the failed change has done.
         self.baseline = None;
+
         // Staging is where each node's downgrade guard decides whether the previous binary may open its store.
         for step in plan.steps(&self.document) {
             if let Err(OperationError::Interrupted(error) | OperationError::Harmful(error)) =

@@ -10,9 +10,9 @@ use forest_core::streams::StreamInventory;
 use futures::future::try_join_all;
 
 use crate::error::CliError;
-use crate::execute::binaries::discard_refused;
 use crate::execute::logins::{require_logins, require_logins_for_removal};
 use crate::execute::server_options::OPTIONS_WITH_SECRETS;
+use crate::execute::unused_binaries::discard_refused;
 use crate::execute::{Executor, ssh_keys};
 use crate::machines::MachineQuote;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, render_machine_installs};

@@ -104,7 +104,7 @@ impl Forest {
             state.has_quorum(),
             observed.has_quorum_without(&down),
             find_lost_quorum("grove", &probes).is_none(),
-            !restart_costs_quorum(self.nodes.into(), down.len(), self.voters as u64),
+            !restart_costs_quorum(self.nodes.into(), down.len(), Some(self.voters as u64)),
         ]
     }
 }

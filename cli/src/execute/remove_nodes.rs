@@ -15,6 +15,7 @@ use forest_core::signed_document::MemberState;
 use forest_core::streams::InventoryCompleteness;
 
 use crate::error::CliError;
+use crate::execute::replacement::RemovalMode;
 use crate::execute::{Executor, replacement};
 use crate::observe::node_result::NodeResultStatus;
 use crate::plan::rescue::answering_node_error;
@@ -61,7 +62,7 @@ impl Executor<'_> {
 
         for node in &removal.nodes {
             let force = match removal.successor {
-                Some(_) => replacement::is_dead(&self.forest, node).await?,
+                Some(_) => replacement::await_removal_mode(&self.forest, node).await? == RemovalMode::Forced,
                 None => removal.force,
             };
             if let Err(error) = self.remove_node(node, force, progress).await {
@@ -105,6 +106,7 @@ impl Executor<'_> {
         if let Some(node) = lost.iter().find(answers) {
             return Err(answering_node_error(node));
         }
+
         let survivor = probes
             .into_iter()
             .filter(|probe| probe.report().is_some_and(|report| report.jetstream.is_some()))
@@ -192,9 +194,10 @@ impl Executor<'_> {
         let registry = self.share().read(&record.id)?;
         let is_registered = self.has_entry(node)?
             || !self.forest.registered_among(std::slice::from_ref(node), &registry).await.is_empty();
-        if !is_retired(&self.document, node) && (is_registered || !force && hosts.contains_key(node)) {
+        if !is_retired(&self.document, node) && (is_registered || (!force && hosts.contains_key(node))) {
             self.leave(node, force, progress).await?;
         }
+
         // The key goes before the machine, so that a node that is still booting cannot register.
         self.sign(|document| document.retire(node)).await?;
         self.share().clean_registry(&record.id)?;

@@ -1,4 +1,4 @@
-//! Decides whether a node can be replaced, and whether it is dead, so that its replicas must be rebuilt without it.
+//! Decides whether a node can be replaced, and whether its replicas must be rebuilt without its help.
 
 use std::time::Duration;
 
@@ -10,11 +10,23 @@ use forest_core::nats::meta_voters::MetaVoters;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
-use crate::observe::state::reports_meta_leader;
+use crate::observe::state::{meta_group_size, reports_meta_leader};
 use crate::transport::probe::{NodeProbeResult, liveness};
 
 /// Maximum wait for a meta leader, and for the peers to notice the death of a node. An election takes up to nine seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The size that is assumed for a meta group whose server reports none. Even a single node has its witness.
+const MIN_META_GROUP_SIZE: u64 = 2;
+
+/// How a replaced node is removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RemovalMode {
+    /// The node hands over its replicas.
+    Graceful,
+    /// The node is down or its server fails, so its replicas are rebuilt from the other nodes.
+    Forced,
+}
 
 /// Fails if a new node could not join, or if `old` could not be removed afterwards, so that no machine is created in
 /// vain.
@@ -22,7 +34,7 @@ pub(super) async fn check_replaceable(forest: &LocatedForest<'_>, old: &NodeId) 
     let id = forest.record.id.as_str();
     let membership = NodeMembership::read(forest, old)?;
     let find_obstacle = |probes: &[NodeProbeResult]| {
-        let unclear_state = needs_forced_removal(id, old, membership, probes).err();
+        let unclear_state = removal_mode(id, old, membership, probes).err();
         let lost_quorum = find_lost_quorum(id, probes);
         // The advice for a lost quorum gives the node up, so a sign of life takes precedence.
         let obstacle = match liveness(old, probes) {
@@ -43,7 +55,7 @@ pub(super) fn find_lost_quorum(forest: &str, probes: &[NodeProbeResult]) -> Opti
     let reports = || probes.iter().filter_map(NodeProbeResult::report);
     // Servers that have lost their majority still name its leader for about ten seconds.
     let has_quorum = reports().filter(|report| reports_meta_leader(report)).any(|report| {
-        let voters = report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64().unwrap_or(2);
+        let voters = meta_group_size(report).unwrap_or(MIN_META_GROUP_SIZE);
         let routes = report.peers().iter().filter(|peer| peer.route).count();
         let votes = 1 + routes + usize::from(reports().any(|report| report.witness));
         MetaVoters::of_reported_size(votes, voters).has_quorum()
@@ -68,20 +80,23 @@ pub(super) fn is_serving(probe: &NodeProbeResult) -> bool {
     probe.report().is_some_and(|report| report.checks[check].status != HealthStatus::Fail)
 }
 
-/// Returns whether `node` cannot hand over its replicas, so that they must be rebuilt from the other nodes.
+/// Waits until the probes show how `node` must be removed.
 ///
 /// # Errors
 /// Fails if the registry cannot be read, or if the node's state remains unclear.
-pub(super) async fn is_dead(forest: &LocatedForest<'_>, node: &NodeId) -> Result<bool, CliError> {
+pub(super) async fn await_removal_mode(
+    forest: &LocatedForest<'_>,
+    node: &NodeId,
+) -> Result<RemovalMode, CliError> {
     let mut targets: Vec<_> = forest.target_or_machine(node).into_iter().collect();
-    let http = forest.provider.http();
-    // This gives an agent that is only slow or restarting the time to respond.
-    http.filter_unreachable(targets.clone()).await;
+    // This returns once an agent that is only slow or restarting has had the time to respond. Its verdict is not
+    // authenticated, so the probes below decide.
+    let _unreachable = forest.provider.http().filter_unreachable(targets.clone()).await;
+
     targets.extend(forest.nodes.targets.iter().filter(|target| target.node != *node).cloned());
     let membership = NodeMembership::read(forest, node)?;
-    let decide = |probes: &[NodeProbeResult]| {
-        needs_forced_removal(forest.record.id.as_str(), node, membership, probes)
-    };
+    let decide =
+        |probes: &[NodeProbeResult]| removal_mode(forest.record.id.as_str(), node, membership, probes);
     forest.await_probes(&targets, ELECTION_TIMEOUT, decide).await
 }
 
@@ -115,30 +130,44 @@ impl NodeMembership {
 ///
 /// # Errors
 /// Fails with `agent_unreachable` if the node has no authenticated report and may still be running.
-fn needs_forced_removal(
+fn removal_mode(
     forest: &str,
     node: &NodeId,
     membership: NodeMembership,
     probes: &[NodeProbeResult],
-) -> Result<bool, CliError> {
+) -> Result<RemovalMode, CliError> {
     let own_probe = probes.iter().find(|probe| probe.target.node == *node);
     let has_meta_leader = probes.iter().filter_map(NodeProbeResult::report).any(reports_meta_leader);
-    let state = match liveness(node, probes) {
-        NodeLiveness::Down => return Ok(true),
-        // Peers do not report on a node without an entry.
-        NodeLiveness::Unconfirmed if membership != NodeMembership::Registered && has_meta_leader => {
-            return Ok(true);
-        }
-        // The tombstone may be a replayed one, so the agent of a removed node must confirm its leave.
-        _ if membership == NodeMembership::Removed => return Ok(false),
-        _ if own_probe.is_some_and(|probe| probe.health.is_ok()) => {
-            return Ok(!own_probe.is_some_and(is_serving));
-        }
+    let node_liveness = liveness(node, probes);
+
+    if matches!(node_liveness, NodeLiveness::Down) {
+        return Ok(RemovalMode::Forced);
+    }
+    // Peers do not report on a node without an entry.
+    if matches!(node_liveness, NodeLiveness::Unconfirmed)
+        && membership != NodeMembership::Registered
+        && has_meta_leader
+    {
+        return Ok(RemovalMode::Forced);
+    }
+    // The tombstone may be a replayed one, so the agent of a removed node must confirm its leave.
+    if membership == NodeMembership::Removed {
+        return Ok(RemovalMode::Graceful);
+    }
+    if let Some(probe) = own_probe
+        && probe.health.is_ok()
+    {
+        return Ok(if is_serving(probe) { RemovalMode::Graceful } else { RemovalMode::Forced });
+    }
+
+    let state = match node_liveness {
         NodeLiveness::Responding => "its agent responds, but without a verified report",
         NodeLiveness::ServerOnly | NodeLiveness::SeenByPeers => {
             "its NATS server seems to be running, but its agent, which moves the replicas, does not respond"
         }
-        NodeLiveness::Unconfirmed => "it does not respond, but no peer confirms that it is down",
+        NodeLiveness::Unconfirmed | NodeLiveness::Down => {
+            "it does not respond, but no peer confirms that it is down"
+        }
     };
 
     let cause = own_probe.and_then(|probe| probe.health.as_ref().err()).map(|error| format!(" ({error})"));
@@ -194,23 +223,23 @@ mod tests {
     #[test]
     fn replace_forces_a_removal_only_on_authenticated_evidence() {
         let decide = |probes: &[NodeProbeResult], membership| {
-            needs_forced_removal("grove", &probes[1].target.node, membership, probes).ok()
+            removal_mode("grove", &probes[1].target.node, membership, probes).ok()
         };
         let mut probes = [1, 2].map(healthy_probe);
         report_mut(&mut probes[0]).leader = Some("grove-node-1".to_owned());
-        assert_eq!(decide(&probes, NodeMembership::Registered), Some(false));
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(RemovalMode::Graceful));
 
         report_mut(&mut probes[1]).checks[HealthCheckName::NatsServer].status = HealthStatus::Fail;
-        assert_eq!(decide(&probes, NodeMembership::Registered), Some(true));
-        assert_eq!(decide(&probes, NodeMembership::Removed), Some(false));
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(RemovalMode::Forced));
+        assert_eq!(decide(&probes, NodeMembership::Removed), Some(RemovalMode::Graceful));
 
         probes[1].health = Err(NodeProbeError::refused());
         probes[1].varz = Err(NodeProbeError::refused());
         assert_eq!(decide(&probes, NodeMembership::Registered), None, "no peer confirms the death");
-        assert_eq!(decide(&probes, NodeMembership::Unregistered), Some(true));
+        assert_eq!(decide(&probes, NodeMembership::Unregistered), Some(RemovalMode::Forced));
 
         kill_node(&mut probes, 1);
-        assert_eq!(decide(&probes, NodeMembership::Registered), Some(true));
+        assert_eq!(decide(&probes, NodeMembership::Registered), Some(RemovalMode::Forced));
 
         probes[1].health = Err(NodeProbeError::TlsRejected { url: String::new(), cause: String::new() });
         assert_eq!(decide(&probes, NodeMembership::Registered), None, "only TLS fails");

@@ -27,6 +27,7 @@ use crate::execute::roll::turn::NodeTurn;
 use crate::execute::{Executor, OperationError};
 use crate::observe::members::MemberWait;
 use crate::observe::node_result::NodeResultStatus;
+use crate::observe::state::meta_group_size;
 use crate::plan::{NodeChange, Operation, RollingChange, journal};
 use crate::ui::progress::ProgressReporter;
 
@@ -40,12 +41,7 @@ impl Executor<'_> {
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
         let mut unchecked = Vec::new();
-        let (first, others) = roll.nodes.split_at(roll.nodes.len().min(1));
-        // A reload interrupts nothing, so once it has worked on one node, the others reload together.
-        let is_reload = roll.change == NodeChange::ServerConfig { is_reload: true };
-        let batch_size = if is_reload { usize::MAX } else { 1 };
-
-        for batch in first.chunks(1).chain(others.chunks(batch_size)) {
+        for batch in batches(roll) {
             let turns = try_join_all(batch.iter().map(|node| NodeTurn::begin(self, roll, node))).await?;
             if let NodeChange::ServerConfig { .. } = roll.change {
                 self.sign(|document| {
@@ -57,7 +53,8 @@ impl Executor<'_> {
             }
 
             for turn in turns {
-                // A deployment fails on the node that NimsForest has moved to, which the error names.
+                // A node counts as failed until `check_turns` reports that it has passed, so any early return names it.
+                // A deployment is exempt: it fails on the node that NimsForest has moved to, which the error names.
                 if !matches!(roll.change, NodeChange::EngineFiles(_)) {
                     self.report_node(turn.node(), NodeResultStatus::Failed);
                 }
@@ -128,34 +125,31 @@ impl Executor<'_> {
             if server.status == HealthStatus::Fail {
                 return Err(server.output.clone());
             }
-            Ok(report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64().unwrap_or(0))
+            Ok(meta_group_size(&report))
         };
 
         let wait =
             MemberWait { members: &others, timeout: self.restart_timeout().min(SERVER_RECOVERY_TIMEOUT) };
-        let (is_safe, down) = wait
+        let servers = wait
             .until(ask_server, |responses| {
-                let mut down: Vec<(NodeId, String)> = Vec::new();
-                let mut group_size: u64 = 0;
+                let mut servers = ServerSurvey { size, absent, down: Vec::new(), group_size: None };
                 for (id, response) in &responses.latest {
                     match &response.result {
-                        Ok(reported) => group_size = group_size.max(*reported),
-                        Err(cause) => down.push((id.clone(), cause.clone())),
+                        Ok(reported) => servers.group_size = servers.group_size.max(*reported),
+                        Err(cause) => servers.down.push((id.clone(), cause.clone())),
                     }
                 }
-
-                let is_safe = down.iter().any(|(id, _)| id == node)
-                    || !restart_costs_quorum(size, down.len() + absent, group_size);
-                responses.end_if(is_safe, (is_safe, down))
+                responses.end_if(servers.allows_restart_of(node), servers)
             })
             .await;
-        if is_safe {
+        if servers.allows_restart_of(node) {
             return Ok(());
         }
 
         let absent =
             self.forest.nodes.absent.iter().map(|absent| format!("{}: {}", absent.node_id, absent.error));
-        let causes: Vec<_> = down.iter().map(|(id, cause)| format!("{id}: {cause}")).chain(absent).collect();
+        let causes: Vec<_> =
+            servers.down.iter().map(|(id, cause)| format!("{id}: {cause}")).chain(absent).collect();
         let message = format!(
             "{node} was not restarted, because the forest would have no quorum while other nodes are down ({})",
             causes.join("; ")
@@ -168,12 +162,48 @@ impl Executor<'_> {
     }
 }
 
+/// Returns the groups of nodes that change together, in their order.
+fn batches(roll: &RollingChange) -> Vec<&[NodeId]> {
+    // A reload interrupts nothing, so once it has worked on one node, the others reload together.
+    let is_reload = roll.change == NodeChange::ServerConfig { is_reload: true };
+    if is_reload && roll.nodes.len() > 1 {
+        let (first, others) = roll.nodes.split_at(1);
+        return vec![first, others];
+    }
+
+    roll.nodes.chunks(1).collect()
+}
+
+/// The state of a forest's servers before a restart.
+struct ServerSurvey {
+    /// The number of nodes, including the absent ones.
+    size: usize,
+    /// The number of nodes that cannot be probed.
+    absent: usize,
+    /// The probed nodes whose servers do not work, each with the cause.
+    down: Vec<(NodeId, String)>,
+    /// The largest size of the meta group that a server reports.
+    group_size: Option<u64>,
+}
+
+impl ServerSurvey {
+    fn allows_restart_of(&self, node: &NodeId) -> bool {
+        // A server that is already down has no vote to lose.
+        if self.down.iter().any(|(id, _)| id == node) {
+            return true;
+        }
+        !restart_costs_quorum(self.size, self.down.len() + self.absent, self.group_size)
+    }
+}
+
 /// Returns whether a forest of `size` nodes, of which `down` do not work, loses its quorum through the restart of a
 /// working node. With no node down, a forest of one or two nodes has no better choice.
 ///
-/// `group_size` is the size of the meta group according to the servers, or 0 if none reports it. The vote of a witness is
+/// `group_size` is the size of the meta group according to the servers, if any reports it. The vote of a witness is
 /// never relied on, because it may stop with the node.
-pub(super) fn restart_costs_quorum(size: usize, down: usize, group_size: u64) -> bool {
-    let voters = MetaVoters::of_reported_size(size.saturating_sub(down), group_size.max(size as u64));
+pub(super) fn restart_costs_quorum(size: usize, down: usize, group_size: Option<u64>) -> bool {
+    let nodes = size as u64;
+    let total = group_size.unwrap_or(nodes).max(nodes);
+    let voters = MetaVoters::of_reported_size(size.saturating_sub(down), total);
     down > 0 && !voters.tolerates_restart()
 }

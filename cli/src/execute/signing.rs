@@ -110,6 +110,7 @@ impl Executor<'_> {
         if added.is_empty() || plan.document.membership.status == ForestLifecycleStatus::Provisioning {
             return Ok(());
         }
+
         let mut next = self.document.clone();
         next.retired_accounts.extend(added);
         self.document = self.replace_document(&next)?;
@@ -117,6 +118,7 @@ impl Executor<'_> {
             .await
             .map_err(CommitFailure::before_signing)?;
         self.await_accounts().await?;
+
         // That wait gives up on a silent agent, whose server may still run without the accounts.
         for node in self.forest.probed_members() {
             if plan.document.membership.state_of(&node) == Some(MemberState::Active) {
@@ -284,6 +286,7 @@ impl Executor<'_> {
             let next = format!("check `morpheus status {id}`");
             return Err(CliError::new(Reason::NameTaken, message).with_next(next));
         }
+
         self.forest.provider.prepare_share(id)?;
         self.document = self
             .share()

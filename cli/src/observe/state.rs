@@ -227,6 +227,11 @@ pub(crate) fn is_listed_by_peers<'a>(
     listing.len() > omitting.len()
 }
 
+/// Returns the number of voters in the meta group, if the node's server reports it.
+pub(crate) fn meta_group_size(report: &HealthReport) -> Option<u64> {
+    report.checks[HealthCheckName::NatsJetstream].observed_value.as_u64()
+}
+
 /// Returns whether the node reports a meta leader that responds. A lost quorum is only a warning in its health checks.
 pub(crate) fn reports_meta_leader(report: &HealthReport) -> bool {
     report.leader.is_some()

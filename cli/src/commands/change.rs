@@ -29,6 +29,8 @@ use self::flags::GivenFlags;
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::config::operator_key;
 use crate::error::CliError;
+use crate::execute::preflight::preflight;
+use crate::execute::task::require_no_refusals;
 use crate::execute::{ExecutionOptions, ExecutionResults, Executor, LocalInputs};
 use crate::machines::Provider;
 use crate::machines::context::{CliCommandContext, OpenedForest};
@@ -212,10 +214,9 @@ impl<'a> Change<'a> {
         let mut plan = plan::plan(&self.target, &self.observed)?;
         plan.check_size()?;
         if let Some(Ok(compared)) = &self.observed.declarations {
-            self.executor.require_no_refusals(&compared.refusals, "nothing was changed")?;
+            require_no_refusals(&self.executor, &compared.refusals, "nothing was changed")?;
         }
-        self.executor
-            .preflight(&mut plan, &self.registry, self.observed.streams.as_ref())
+        preflight(&mut self.executor, &mut plan, &self.registry, self.observed.streams.as_ref())
             .boxed_local()
             .await?;
         // A new forest is made of what the command line names.

@@ -16,6 +16,7 @@ use crate::commands::grow::advise_growth;
 use crate::commands::verify::{compare_replicas, repair_replicas};
 use crate::error::CliError;
 use crate::execute::binaries::inspect_new_binaries;
+use crate::execute::sequence_gaps::find_sequence_gaps;
 use crate::execute::task::verification_error;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, OpenedForest};
@@ -274,7 +275,7 @@ impl Change<'_> {
 
     /// Streams that cannot be read must not prevent the repair that brings them back. Its last wait reads them again.
     async fn readable_gaps(&self) -> Vec<SequenceGap> {
-        Box::pin(self.executor.find_sequence_gaps()).await.unwrap_or_else(|error| {
+        Box::pin(find_sequence_gaps(&self.executor)).await.unwrap_or_else(|error| {
             self.executor.cx.ui.print_warning(&format!("could not check the consumers' positions: {error}"));
             Vec::new()
         })

@@ -22,6 +22,7 @@ use crate::commands::grow::advise_growth;
 use crate::commands::rotate::RotateSecretsArgs;
 use crate::error::CliError;
 use crate::execute::logins::require_logins;
+use crate::execute::revoke::lock_out;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::discovery::LocatedForest;
@@ -108,7 +109,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     let mut report = ChangeReport::propose(id, summary, safety.dry_run, cx.ui);
     let began_at = Timestamp::now();
     if report.is_approved() {
-        match executor.lock_out(node, &reading, &report.plan).await {
+        match lock_out(&mut executor, node, &reading, &report.plan).await {
             Ok(()) => report
                 .add_line(&format!("{node} is revoked, and every member of forest {id} has confirmed it")),
             Err(error) => {

@@ -9,6 +9,7 @@ use crate::args::TimeoutArg;
 use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
+use crate::execute::rotation::write_ca_bundle;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
@@ -93,7 +94,7 @@ async fn prepare_ca(mut change: Change<'_>) -> CommandResult {
     if !report.has_succeeded() {
         return Ok(report.into_result());
     }
-    let bundle = change.executor.write_ca_bundle()?;
+    let bundle = write_ca_bundle(&change.executor)?;
     report.text = format!(
         "{outcome}; the servers still use the current CA\n\
          bundle:   {} (both CAs; other operators get it with `morpheus user show {forest} USER`)\n\

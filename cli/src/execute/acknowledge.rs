@@ -47,44 +47,49 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
     Err(CliError::new(Reason::NotHealthy, message).or_next(next))
 }
 
-impl Executor<'_> {
-    /// Returns the streams that the accepted plan lists as lost or to be rebuilt, if `operation` gives up data. Those that
-    /// have already lost messages are left out, because the plan did not name that loss.
-    pub(super) async fn losses_accepted_for(&self, operation: &Operation) -> Vec<String> {
-        let gives_up_stores = match operation {
-            Operation::StartNodes(start) => !start.emptied.is_empty(),
-            _ => matches!(operation, Operation::RemoveNodes(_) | Operation::Rescue(_)),
-        };
-        let lost = self.announced.effects.iter().filter(|effect| {
+/// Returns the streams that the accepted plan lists as lost or to be rebuilt, if `operation` gives up data. Those that
+/// have already lost messages are left out, because the plan did not name that loss.
+pub(super) async fn losses_accepted_for(executor: &Executor<'_>, operation: &Operation) -> Vec<String> {
+    let gives_up_stores = match operation {
+        Operation::StartNodes(start) => !start.emptied.is_empty(),
+        _ => matches!(operation, Operation::RemoveNodes(_) | Operation::Rescue(_)),
+    };
+    let lost =
+        executor.announced.effects.iter().filter(|effect| {
             gives_up_stores && effect.kind == DataEffectKind::Lost && effect.consumer.is_none()
         });
-        let mut streams: Vec<String> = match operation {
-            Operation::Task(Task::RepairReplicas(all)) if self.options.safety.accept_data_loss => all.clone(),
-            _ => lost.map(|effect| effect.stream.clone()).collect(),
-        };
-        if !streams.is_empty() {
-            let probes = self.forest.probe_all().await;
-            streams.retain(|stream| !reports_rollback_of(stream, &probes));
-        }
-        streams
+    let mut streams: Vec<String> = match operation {
+        Operation::Task(Task::RepairReplicas(all)) if executor.options.safety.accept_data_loss => all.clone(),
+        _ => lost.map(|effect| effect.stream.clone()).collect(),
+    };
+    if !streams.is_empty() {
+        let probes = executor.forest.probe_all().await;
+        streams.retain(|stream| !reports_rollback_of(stream, &probes));
+    }
+    streams
+}
+
+/// Signs that the operator knows what `streams` have lost, and waits until no node reports it.
+pub(super) async fn acknowledge_losses_of(
+    executor: &mut Executor<'_>,
+    streams: &[String],
+) -> Result<(), CliError> {
+    if streams.is_empty() {
+        return Ok(());
     }
 
-    /// Signs that the operator knows what `streams` have lost, and waits until no node reports it.
-    pub(super) async fn acknowledge_losses_of(&mut self, streams: &[String]) -> Result<(), CliError> {
-        if streams.is_empty() {
-            return Ok(());
-        }
+    executor.sign(|document| document.accept_losses_of(streams, Timestamp::now())).await?;
 
-        self.sign(|document| document.accept_losses_of(streams, Timestamp::now())).await?;
-
-        let require_none = |probes: &[NodeProbeResult]| {
-            let is_reported = streams.iter().any(|stream| reports_rollback_of(stream, probes));
-            if is_reported { Err(()) } else { Ok(()) }
-        };
-        // A node that is late applies the acknowledgement by itself.
-        _ = self.forest.await_probes(&self.forest.nodes.targets, CONFIRMATION_TIMEOUT, require_none).await;
-        Ok(())
-    }
+    let require_none = |probes: &[NodeProbeResult]| {
+        let is_reported = streams.iter().any(|stream| reports_rollback_of(stream, probes));
+        if is_reported { Err(()) } else { Ok(()) }
+    };
+    // A node that is late applies the acknowledgement by itself.
+    _ = executor
+        .forest
+        .await_probes(&executor.forest.nodes.targets, CONFIRMATION_TIMEOUT, require_none)
+        .await;
+    Ok(())
 }
 
 /// An abridged report counts for every stream, so that no loss is acknowledged unseen.

@@ -18,6 +18,7 @@ use crate::binaries::set::{BinaryWithSource, NodeBinarySet, TargetPlatform};
 use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::roll::restart_options;
 use crate::machines::Provider;
 use crate::machines::binary_selection::{missing_binary_error, unsigned_binaries_error};
 use crate::machines::discovery::LocatedForest;
@@ -104,31 +105,29 @@ fn target_platform(
     })
 }
 
-impl Executor<'_> {
-    /// Puts the `binaries` with these `roles` where the node can fetch them, and returns the request that installs them.
-    /// Unless the operator has named a file, a staged or cached copy with the same digest is used.
-    ///
-    /// # Errors
-    /// Fails with `binary_missing` and the option that supplies a file of which no copy is left.
-    pub(super) async fn stage_upgrade(
-        &self,
-        node: &NodeId,
-        roll: &RollingChange,
-        roles: BinaryRoles,
-        binaries: &NodeBinaries,
-        progress: &mut ProgressReporter,
-    ) -> Result<Upgrade, CliError> {
-        let LocatedForest { provider, record, .. } = &self.forest;
-        let cache = ArtifactCache::of(record, &provider.env)?;
-        if let Some(files) = &self.inputs.new_binaries {
-            files.store(&cache)?;
-        }
+/// Puts the `binaries` with these `roles` where the node can fetch them, and returns the request that installs them.
+/// Unless the operator has named a file, a staged or cached copy with the same digest is used.
+///
+/// # Errors
+/// Fails with `binary_missing` and the option that supplies a file of which no copy is left.
+pub(super) async fn stage_upgrade(
+    executor: &Executor<'_>,
+    node: &NodeId,
+    roll: &RollingChange,
+    roles: BinaryRoles,
+    binaries: &NodeBinaries,
+    progress: &mut ProgressReporter,
+) -> Result<Upgrade, CliError> {
+    let LocatedForest { provider, record, .. } = &executor.forest;
+    let cache = ArtifactCache::of(record, &provider.env)?;
+    if let Some(files) = &executor.inputs.new_binaries {
+        files.store(&cache)?;
+    }
 
-        let transport = self.forest.access(node).await?;
-        let area = transport.staging_area();
-        let mut stage = async |role,
-                               artifact: &ShareArtifactRef|
-               -> Result<BinaryDownloadUrlAndDigest, CliError> {
+    let transport = executor.forest.access(node).await?;
+    let area = transport.staging_area();
+    let mut stage =
+        async |role, artifact: &ShareArtifactRef| -> Result<BinaryDownloadUrlAndDigest, CliError> {
             if !area.has(artifact).await? {
                 if !cache.contains(artifact) && !provider.machines.find_artifact(record, artifact).await? {
                     return Err(missing_binary_error(record, role, artifact, &cache));
@@ -138,15 +137,13 @@ impl Executor<'_> {
             artifact.to_download(&area.path_on_node())
         };
 
-        let restart = self.restart_options(roll);
-        let mut request = Upgrade { agent: None, engine: None, restart, dry_run: false };
-        if roles.agent {
-            request.agent = Some(stage(NodeBinaryKind::Agent, &binaries.agent).await?);
-        }
-        if roles.engine {
-            request.engine =
-                Some(stage(NodeBinaryKind::Engine(binaries.engine_kind), &binaries.engine).await?);
-        }
-        Ok(request)
+    let restart = restart_options(executor, roll);
+    let mut request = Upgrade { agent: None, engine: None, restart, dry_run: false };
+    if roles.agent {
+        request.agent = Some(stage(NodeBinaryKind::Agent, &binaries.agent).await?);
     }
+    if roles.engine {
+        request.engine = Some(stage(NodeBinaryKind::Engine(binaries.engine_kind), &binaries.engine).await?);
+    }
+    Ok(request)
 }

@@ -16,104 +16,104 @@ use crate::ui::progress::ProgressReporter;
 /// Maximum wait for the list of clients, which must not hold up the revocation of a user.
 const CLIENT_LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Executor<'_> {
-    /// Adds a warning to `plan` that names the connected clients that it locks out.
-    async fn warn_of_lockouts(&self, plan: &mut Plan) {
-        let forest = &self.forest;
-        let mut change = ClientAccessChange {
-            before: self.document.clients(),
-            after: plan.document.clients(),
-            node_addresses: forest
-                .record
-                .members
-                .iter()
-                .flat_map(|node| forest.nodes.client_addresses(node))
-                .collect(),
-        };
+/// Adds a warning to `plan` that names the connected clients that it locks out.
+async fn warn_of_lockouts(executor: &Executor<'_>, plan: &mut Plan) {
+    let forest = &executor.forest;
+    let mut change = ClientAccessChange {
+        before: executor.document.clients(),
+        after: plan.document.clients(),
+        node_addresses: forest
+            .record
+            .members
+            .iter()
+            .flat_map(|node| forest.nodes.client_addresses(node))
+            .collect(),
+    };
 
-        // A local forest has no firewall that would enforce the list.
-        if forest.provider.is_local() {
-            change.after.from.clone_from(&change.before.from);
-        }
-        if !change.may_lock_out() {
-            return;
-        }
-
-        let list = async {
-            forest.query_machine(&forest.select_working_node("list the clients").await?, ListClients).await
-        };
-        let Ok(Ok(list)) = tokio::time::timeout(CLIENT_LIST_TIMEOUT, list).await else {
-            let warning = "this change may lock out connected clients, which could not be listed";
-            plan.summary.warnings.push(warning.to_owned());
-            return;
-        };
-
-        plan.summary.warnings.extend(change.warnings(&list.clients));
-        if list.total > list.clients.len() {
-            plan.summary.notes.push(format!(
-                "only {} of {} connections were checked against the new settings",
-                list.clients.len(),
-                list.total
-            ));
-        }
+    // A local forest has no firewall that would enforce the list.
+    if forest.provider.is_local() {
+        change.after.from.clone_from(&change.before.from);
+    }
+    if !change.may_lock_out() {
+        return;
     }
 
-    /// Adds the effect on clients to `plan`.
-    pub(super) async fn assess_clients(&self, plan: &mut Plan) -> Result<(), CliError> {
-        self.warn_of_lockouts(plan).await;
-        let hostnames = &plan.document.spec.clients.hostnames;
-        // Other plans, such as the removal of a user, must work without the provider's API.
-        let may_change_addresses = plan.document.spec.clients != self.document.spec.clients
-            || plan.operations.iter().any(|operation| {
-                matches!(
-                    operation,
-                    Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_)
-                )
-            });
-        let managed = match may_change_addresses && !hostnames.is_empty() {
-            true => self.forest.provider.machines.managed_hostnames(&self.forest.record, hostnames).await?,
-            false => ManagedHostnames::default(),
-        };
-        plan.summary.notes.extend(managed.notes);
+    let list = async {
+        forest.query_machine(&forest.select_working_node("list the clients").await?, ListClients).await
+    };
+    let Ok(Ok(list)) = tokio::time::timeout(CLIENT_LIST_TIMEOUT, list).await else {
+        let warning = "this change may lock out connected clients, which could not be listed";
+        plan.summary.warnings.push(warning.to_owned());
+        return;
+    };
 
-        let nodes = &self.forest.nodes;
-        plan.assess_clients(&self.document, &managed.names, |node| {
-            [nodes.client_addresses(node), nodes.private_client_addresses(node)].concat()
-        })
+    plan.summary.warnings.extend(change.warnings(&list.clients));
+    if list.total > list.clients.len() {
+        plan.summary.notes.push(format!(
+            "only {} of {} connections were checked against the new settings",
+            list.clients.len(),
+            list.total
+        ));
+    }
+}
+
+/// Adds the effect on clients to `plan`.
+pub(super) async fn assess_clients(executor: &Executor<'_>, plan: &mut Plan) -> Result<(), CliError> {
+    warn_of_lockouts(executor, plan).await;
+    let hostnames = &plan.document.spec.clients.hostnames;
+    // Other plans, such as the removal of a user, must work without the provider's API.
+    let may_change_addresses = plan.document.spec.clients != executor.document.spec.clients
+        || plan.operations.iter().any(|operation| {
+            matches!(operation, Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_))
+        });
+    let managed = match may_change_addresses && !hostnames.is_empty() {
+        true => {
+            executor.forest.provider.machines.managed_hostnames(&executor.forest.record, hostnames).await?
+        }
+        false => ManagedHostnames::default(),
+    };
+    plan.summary.notes.extend(managed.notes);
+
+    let nodes = &executor.forest.nodes;
+    plan.assess_clients(&executor.document, &managed.names, |node| {
+        [nodes.client_addresses(node), nodes.private_client_addresses(node)].concat()
+    })
+}
+
+/// Publishes the active members and withdraws the `withdrawn` ones. Returns the time for which clients may still use
+/// the earlier records.
+pub(super) async fn publish_addresses(
+    executor: &Executor<'_>,
+    withdrawn: &[NodeId],
+) -> Result<Duration, CliError> {
+    if executor.document.spec.clients.hostnames.is_empty() {
+        return Ok(Duration::ZERO);
+    }
+    executor.forest.provider.machines.publish_addresses(&executor.forest.record, withdrawn).await
+}
+
+/// Withdraws `nodes`, and lets those that are running serve clients until no resolver has their addresses. A resumed
+/// command waits again, because it cannot know when the records were removed.
+#[expect(clippy::disallowed_methods, reason = "the caches of resolvers cannot be observed")]
+pub(super) async fn withdraw_addresses(
+    executor: &Executor<'_>,
+    nodes: &[NodeId],
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let ttl = publish_addresses(executor, nodes).await?;
+    if ttl.is_zero() {
+        return Ok(());
     }
 
-    /// Publishes the active members and withdraws the `withdrawn` ones. Returns the time for which clients may still use
-    /// the earlier records.
-    pub(super) async fn publish_addresses(&self, withdrawn: &[NodeId]) -> Result<Duration, CliError> {
-        if self.document.spec.clients.hostnames.is_empty() {
-            return Ok(Duration::ZERO);
+    for node in nodes {
+        if executor.forest.member_health(node).await.is_ok() {
+            progress.set_status(
+                node.as_str(),
+                &format!("withdrawn from DNS; waiting {} s for caches to expire", ttl.as_secs()),
+            );
+            tokio::time::sleep(ttl).await;
+            break;
         }
-        self.forest.provider.machines.publish_addresses(&self.forest.record, withdrawn).await
     }
-
-    /// Withdraws `nodes`, and lets those that are running serve clients until no resolver has their addresses. A resumed
-    /// command waits again, because it cannot know when the records were removed.
-    #[expect(clippy::disallowed_methods, reason = "the caches of resolvers cannot be observed")]
-    pub(super) async fn withdraw_addresses(
-        &self,
-        nodes: &[NodeId],
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let ttl = self.publish_addresses(nodes).await?;
-        if ttl.is_zero() {
-            return Ok(());
-        }
-
-        for node in nodes {
-            if self.forest.member_health(node).await.is_ok() {
-                progress.set_status(
-                    node.as_str(),
-                    &format!("withdrawn from DNS; waiting {} s for caches to expire", ttl.as_secs()),
-                );
-                tokio::time::sleep(ttl).await;
-                break;
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -10,6 +10,7 @@ use forest_core::streams::{ServerOperation, StreamInventory};
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::remove_nodes::removed_by_rescue;
 use crate::observe::state::node_names;
 use crate::plan::{NodeRemoval, Operation};
 
@@ -28,7 +29,7 @@ impl Executor<'_> {
             }
             Operation::RemoveNodes(removal) => Some(self.removal_of_servers(removal).await?),
             Operation::Rescue(lost) => {
-                Some(ServerOperation::Remove { nodes: node_names(&self.removed_by_rescue(lost)) })
+                Some(ServerOperation::Remove { nodes: node_names(&removed_by_rescue(self, lost)) })
             }
             Operation::Task(task) => task.server_operation(),
             _ => None,

@@ -9,6 +9,9 @@
 //!
 //! An operation succeeds only when it has observed its result. The caller holds the forest's lock.
 //!
+//! The methods of [`Executor`] maintain its own state: the signed document (`signing`, `commit`) and the streams that it
+//! guards (`data_guard`). Each operation is a function of its module.
+//!
 //! Tearing down a forest, revoking a node, managing operators and deleting a backup must work with a missing or forged
 //! document. They therefore bypass the planner, and share only its display and confirmation.
 
@@ -24,17 +27,17 @@ mod monitoring_access;
 mod next_step;
 mod nimsforest;
 mod operators;
-mod preflight;
+pub(crate) mod preflight;
 #[cfg(test)]
 mod quorum_tests;
 mod recovery;
 mod remove_nodes;
 mod replacement;
 mod restore;
-mod revoke;
+pub(crate) mod revoke;
 mod roll;
 pub(crate) mod rotation;
-mod sequence_gaps;
+pub(crate) mod sequence_gaps;
 pub(crate) mod server_options;
 mod settings;
 mod share;
@@ -47,7 +50,9 @@ mod unused_binaries;
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
+use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, OperationOutcome, TrustedDocument};
@@ -199,7 +204,7 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Runs `plan`, which has passed [`Self::preflight`], and stops at the first failure.
+    /// Runs `plan`, which has passed [`preflight::preflight`], and stops at the first failure.
     ///
     /// # Errors
     /// Returns that failure, with the command that resumes the work if any is left.
@@ -243,22 +248,22 @@ impl<'a> Executor<'a> {
         }
 
         match step {
-            ExecutionStep::StageBinaries => self.stage_binaries(plan).await?,
+            ExecutionStep::StageBinaries => preflight::stage_binaries(self, plan).await?,
             ExecutionStep::UploadSshKeys(keys) => ssh_keys::upload(&self.forest, keys).await?,
             ExecutionStep::SignTarget => self.sign_target(plan).await?,
             ExecutionStep::Run(operation) => self.run(operation).await?,
-            ExecutionStep::PublishAddresses => _ = self.publish_addresses(&[]).await?,
+            ExecutionStep::PublishAddresses => _ = client_addresses::publish_addresses(self, &[]).await?,
             ExecutionStep::AwaitNimsforest => {
-                self.await_nimsforest(NimsforestGoal::Working, &mut ui.progress()).await?;
+                nimsforest::await_nimsforest(self, NimsforestGoal::Working, &mut ui.progress()).await?;
             }
-            ExecutionStep::AwaitClientsServed => self.await_clients_served().await?,
-            ExecutionStep::EnforceAccountLimits => self.enforce_account_limits().await?,
+            ExecutionStep::AwaitClientsServed => restore::await_clients_served(self).await?,
+            ExecutionStep::EnforceAccountLimits => restore::enforce_account_limits(self).await?,
             ExecutionStep::CompareStreams => self.compare_streams().await?,
             ExecutionStep::EvenOutLeaders { keep_consumer_leaders } => {
                 self.forest.even_out_leaders(keep_consumer_leaders, ui).await;
             }
-            ExecutionStep::Settle => self.settle().await,
-            ExecutionStep::PrintRemainingWarnings => self.print_remaining_warnings().await,
+            ExecutionStep::Settle => recovery::settle(self).await,
+            ExecutionStep::PrintRemainingWarnings => recovery::print_remaining_warnings(self).await,
             ExecutionStep::RefreshClientContexts => {
                 refresh_client_contexts(self.forest.provider, &self.document.forest, env, ui).await;
             }
@@ -268,19 +273,19 @@ impl<'a> Executor<'a> {
 
     async fn run(&mut self, operation: &Operation) -> Result<(), OperationError> {
         let progress = &mut self.cx.ui.progress();
-        let accepted_losses = self.losses_accepted_for(operation).await;
+        let accepted_losses = acknowledge::losses_accepted_for(self, operation).await;
         if operation.suspends_nimsforest() {
-            self.await_nimsforest(NimsforestGoal::Suspended, progress).await?;
+            nimsforest::await_nimsforest(self, NimsforestGoal::Suspended, progress).await?;
         }
 
         match operation {
-            Operation::ApplySettings(settings) => self.apply_settings(settings, progress).await?,
-            Operation::Roll(roll) => self.roll(roll, progress).await?,
-            Operation::StartNodes(start) => self.start_nodes(start, progress).await?,
-            Operation::RemoveNodes(removal) => self.remove_nodes(removal, progress).await?,
-            Operation::Rescue(lost) => self.rescue(lost, progress).await?,
-            Operation::Task(task) => self.run_task(task, progress).await?,
-            Operation::DeliverDocument { nodes } => self.offer_document(nodes).await,
+            Operation::ApplySettings(settings) => settings::apply_settings(self, settings, progress).await?,
+            Operation::Roll(roll) => roll::roll(self, roll, progress).await?,
+            Operation::StartNodes(start) => start_nodes::start_nodes(self, start, progress).await?,
+            Operation::RemoveNodes(removal) => remove_nodes::remove_nodes(self, removal, progress).await?,
+            Operation::Rescue(lost) => remove_nodes::rescue(self, lost, progress).await?,
+            Operation::Task(task) => task::run_task(self, task, progress).await?,
+            Operation::DeliverDocument { nodes } => delivery::offer_document(self, nodes).await,
             Operation::CleanUp(leftovers) => {
                 self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?;
                 self.share().clean_registry(&self.forest.record.id)?;
@@ -289,13 +294,14 @@ impl<'a> Executor<'a> {
                 let resolution = self.publish_current_document().await?;
                 self.commit(resolution).await.map_err(CliError::from)?;
                 // The members that held a conflicting document may be outside that majority.
-                self.offer_document(&Vec::from_iter(self.document.admitted_nodes().cloned())).await;
+                delivery::offer_document(self, &Vec::from_iter(self.document.admitted_nodes().cloned()))
+                    .await;
             }
-            Operation::MoveShare(share_move) => self.move_share(share_move, progress).await?,
-            Operation::AwaitRecovery => self.await_recovery(progress).await?,
+            Operation::MoveShare(share_move) => share::move_share(self, share_move, progress).await?,
+            Operation::AwaitRecovery => recovery::await_recovery(self, progress).await?,
         }
 
-        self.acknowledge_losses_of(&accepted_losses).await?;
+        acknowledge::acknowledge_losses_of(self, &accepted_losses).await?;
         if operation.is_recorded() {
             self.sign(|document| journal::complete_operation(document, operation)).await?;
         }
@@ -306,7 +312,7 @@ impl<'a> Executor<'a> {
             }
             Operation::Rescue(_) | Operation::RemoveNodes(_) => self.locate().await?,
             // The new nodes have just become active.
-            Operation::StartNodes(_) => _ = self.publish_addresses(&[]).await?,
+            Operation::StartNodes(_) => _ = client_addresses::publish_addresses(self, &[]).await?,
             _ => {}
         }
         Ok(())
@@ -346,7 +352,7 @@ impl<'a> Executor<'a> {
             }
             Operation::Task(Task::Restore(_)) if self.inputs.takes_over_restore => {}
             Operation::StartNodes(_) if start_nodes::is_refused_order(error.reason) => {
-                match self.withdraw_order(original).await {
+                match start_nodes::withdraw_order(self, original).await {
                     Ok(OrderWithdrawal::Done) => {
                         return error.with_note("the forest keeps its nodes, and has no new server");
                     }
@@ -410,7 +416,7 @@ impl<'a> Executor<'a> {
         if plan.operations.is_empty() {
             self.sign(|document| document.clone_from(&plan.document)).await?;
             // A node that stays after all gets its DNS records back.
-            return self.publish_addresses(&[]).await.map(drop);
+            return client_addresses::publish_addresses(self, &[]).await.map(drop);
         }
 
         self.inputs.new_binaries = None;
@@ -429,6 +435,15 @@ impl<'a> Executor<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the signed spec names NimsForest as the engine.
+    pub(crate) fn runs_nimsforest(&self) -> bool {
+        self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
+    }
+
+    fn restart_timeout(&self) -> Duration {
+        self.options.timeout.unwrap_or(self.forest.provider.restart_timeout())
     }
 
     fn share(&self) -> &'a RegistryClient {

@@ -24,47 +24,49 @@ const IPV6_HOST_PREFIX_LEN: u8 = 64;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Executor<'_> {
-    /// Adds the addresses at which `nodes` see this machine to the signed document and to the provider's firewall, and waits
-    /// until the nodes have opened the port. A node that is reached only through ssh adds none, because its monitoring port
-    /// is reached that way too.
-    ///
-    /// # Errors
-    /// Returns a [`CliError`] if the document or the firewall cannot be updated.
-    pub(super) async fn allow_this_machine(&mut self, nodes: &[NodeProbeAddress]) -> Result<(), CliError> {
-        let provider = self.forest.provider;
-        let http = provider.http();
-        let direct = nodes.iter().filter(|node| !node.ip.is_loopback() && http.may_be_direct(node));
-        let addresses = join_all(direct.clone().map(|node| http.address_seen_by(node))).await;
-        let networks: BTreeSet<String> =
-            addresses.into_iter().flatten().map(|address| host_network(address).to_string()).collect();
-        if networks.is_empty() {
-            return Ok(());
-        }
-
-        self.sign(|document| document.spec.monitoring_from = Some(networks.iter().cloned().collect()))
-            .await?;
-        provider.machines.reconcile(&self.forest.record, &[]).await?;
-
-        // The port may also be blocked on the way to a node, which is not an error.
-        let targets: BTreeMap<_, _> = direct.map(|target| (target.node.clone(), target)).collect();
-        let check = async |node: &NodeId| {
-            if is_monitoring_port_open(targets[node]).await {
-                Ok(())
-            } else {
-                Err(MemberGap::pending("its port is closed"))
-            }
-        };
-        let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout: OPEN_TIMEOUT };
-        wait.until_each(
-            Absence::Unexpected,
-            "opening the monitoring port",
-            &mut ProgressReporter::silent(),
-            check,
-        )
-        .await;
-        Ok(())
+/// Adds the addresses at which `nodes` see this machine to the signed document and to the provider's firewall, and waits
+/// until the nodes have opened the port. A node that is reached only through ssh adds none, because its monitoring port
+/// is reached that way too.
+///
+/// # Errors
+/// Returns a [`CliError`] if the document or the firewall cannot be updated.
+pub(super) async fn allow_this_machine(
+    executor: &mut Executor<'_>,
+    nodes: &[NodeProbeAddress],
+) -> Result<(), CliError> {
+    let provider = executor.forest.provider;
+    let http = provider.http();
+    let direct = nodes.iter().filter(|node| !node.ip.is_loopback() && http.may_be_direct(node));
+    let addresses = join_all(direct.clone().map(|node| http.address_seen_by(node))).await;
+    let networks: BTreeSet<String> =
+        addresses.into_iter().flatten().map(|address| host_network(address).to_string()).collect();
+    if networks.is_empty() {
+        return Ok(());
     }
+
+    executor
+        .sign(|document| document.spec.monitoring_from = Some(networks.iter().cloned().collect()))
+        .await?;
+    provider.machines.reconcile(&executor.forest.record, &[]).await?;
+
+    // The port may also be blocked on the way to a node, which is not an error.
+    let targets: BTreeMap<_, _> = direct.map(|target| (target.node.clone(), target)).collect();
+    let check = async |node: &NodeId| {
+        if is_monitoring_port_open(targets[node]).await {
+            Ok(())
+        } else {
+            Err(MemberGap::pending("its port is closed"))
+        }
+    };
+    let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout: OPEN_TIMEOUT };
+    wait.until_each(
+        Absence::Unexpected,
+        "opening the monitoring port",
+        &mut ProgressReporter::silent(),
+        check,
+    )
+    .await;
+    Ok(())
 }
 
 /// Returns whether the node's firewall lets this machine through, which drops the packets of a blocked connection.

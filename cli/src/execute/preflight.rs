@@ -10,8 +10,14 @@ use forest_core::streams::StreamInventory;
 use futures::future::try_join_all;
 
 use crate::error::CliError;
+use crate::execute::binaries::stage_upgrade;
+use crate::execute::client_addresses::assess_clients;
 use crate::execute::logins::{require_logins, require_logins_for_removal};
+use crate::execute::nimsforest::check_early_resumption;
+use crate::execute::remove_nodes::{check_removal, find_rescuer};
+use crate::execute::roll::require_quorum_without;
 use crate::execute::server_options::OPTIONS_WITH_SECRETS;
+use crate::execute::task::check_task;
 use crate::execute::unused_binaries::discard_refused;
 use crate::execute::{Executor, ssh_keys};
 use crate::machines::MachineQuote;
@@ -23,240 +29,239 @@ use crate::record::deployment::{self, SignedBinaries};
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
-impl Executor<'_> {
-    /// Checks every operation, and adds the machines, their price and the effects on data to `plan`. `streams`
-    /// is needed if the plan lowers a limit.
-    ///
-    /// # Errors
-    /// Returns the first reason why an operation would fail, such as a file that this machine lacks.
-    pub(crate) async fn preflight(
-        &mut self,
-        plan: &mut Plan,
-        registry: &Registry,
-        streams: Option<&StreamInventory>,
-    ) -> Result<(), CliError> {
-        let started = plan.started_nodes();
-        let Plan { document, operations, summary, .. } = plan;
+/// Checks every operation, and adds the machines, their price and the effects on data to `plan`. `streams`
+/// is needed if the plan lowers a limit.
+///
+/// # Errors
+/// Returns the first reason why an operation would fail, such as a file that this machine lacks.
+pub(crate) async fn preflight(
+    executor: &mut Executor<'_>,
+    plan: &mut Plan,
+    registry: &Registry,
+    streams: Option<&StreamInventory>,
+) -> Result<(), CliError> {
+    let started = plan.started_nodes();
+    let Plan { document, operations, summary, .. } = plan;
 
-        let is_restarting_rollback = |operation: &Operation| match operation {
-            Operation::Roll(roll) => roll.is_rollback && !roll.restarted.is_empty(),
-            _ => false,
-        };
-        if operations.iter().any(is_restarting_rollback) {
-            let note = "the effects of a rollback are not listed: streams with one replica pause, and a memory \
-                        stream that cannot be moved is lost";
-            summary.notes.push(note.to_owned());
-        }
-
-        if !started.is_empty() {
-            describe_machines(self.order_machines(document, &started, registry).await?, summary);
-        }
-
-        // A node that the plan removes must not block its own removal.
-        let mut staying = self.forest.record.members.clone();
-        staying.retain(|node| document.membership.state_of(node) != Some(MemberState::Leaving));
-        for (position, operation) in operations.iter().enumerate() {
-            require_logins(&self.forest, &operation.needed_logins(&staying), summary).await?;
-            match operation {
-                Operation::StartNodes(start) => {
-                    require_planned_stores(start, self.order_machines(document, &started, registry).await?)?;
-                }
-                Operation::Roll(roll) => {
-                    // An earlier operation may remove the dead node that endangers the quorum.
-                    if position == 0
-                        && let Some(first) = roll.restarted.first()
-                    {
-                        self.require_quorum_without(first, roll).await?;
-                    }
-                    summary.warnings.extend(self.check_gates(roll, position == 0).await?);
-                    self.check_roll(roll, document, streams, summary).await?;
-                }
-                Operation::RemoveNodes(removal) => {
-                    require_logins_for_removal(&self.forest, removal, registry, summary).await?;
-                    self.check_removal(removal, registry).await?;
-                }
-                Operation::Rescue(lost) => {
-                    let rescuer = self.find_rescuer(lost).await?;
-                    require_logins(&self.forest, &NeededLogins::Each(vec![rescuer]), summary).await?;
-                }
-                Operation::Task(task) => self.check_task(task, document, summary).await?,
-                Operation::ApplySettings(settings) if settings.changes_accounts => {
-                    self.check_accounts(document).await?;
-                }
-                Operation::ApplySettings(_)
-                | Operation::DeliverDocument { .. }
-                | Operation::MoveShare(_)
-                | Operation::ResolveFork
-                | Operation::CleanUp(_)
-                | Operation::AwaitRecovery => {}
-            }
-
-            if let Some(guard) = self.guard_data(operation).await? {
-                summary.add_stream_effects(guard.plan());
-            }
-        }
-
-        let stays_suspended =
-            document.suspends_nimsforest() || operations.iter().any(Operation::suspends_nimsforest);
-        if self.runs_nimsforest() && self.document.suspends_nimsforest() && !stays_suspended {
-            self.check_early_resumption(summary).await?;
-        }
-
-        // A server type that does not exist must fail now, and not when a node is next needed.
-        if document.spec.hetzner != self.document.spec.hetzner {
-            self.order_machines(document, &[], registry).await?;
-        }
-        if !self.is_new && operations.iter().any(updates_firewall) {
-            self.describe_firewall(document, summary).await;
-        }
-
-        ssh_keys::select(self, plan).await?;
-        if !plan.summary.changes.is_empty() {
-            self.assess_clients(plan).await?;
-        }
-        Ok(())
+    let is_restarting_rollback = |operation: &Operation| match operation {
+        Operation::Roll(roll) => roll.is_rollback && !roll.restarted.is_empty(),
+        _ => false,
+    };
+    if operations.iter().any(is_restarting_rollback) {
+        let note = "the effects of a rollback are not listed: streams with one replica pause, and a memory \
+                    stream that cannot be moved is lost";
+        summary.notes.push(note.to_owned());
     }
 
-    /// Adds the changes to the cloud firewall to the plan, and warns of the rules that expose a port.
-    async fn describe_firewall(&self, target: &ForestDocument, summary: &mut PlanSummary) {
-        match self.forest.provider.machines.review_firewall(&self.forest, target).await {
-            Ok(review) => {
-                for change in review.changes {
-                    summary.add(ChangeAction::Change, "cloud firewall", change);
+    if !started.is_empty() {
+        describe_machines(order_machines(executor, document, &started, registry).await?, summary);
+    }
+
+    // A node that the plan removes must not block its own removal.
+    let mut staying = executor.forest.record.members.clone();
+    staying.retain(|node| document.membership.state_of(node) != Some(MemberState::Leaving));
+    for (position, operation) in operations.iter().enumerate() {
+        require_logins(&executor.forest, &operation.needed_logins(&staying), summary).await?;
+        match operation {
+            Operation::StartNodes(start) => {
+                require_planned_stores(start, order_machines(executor, document, &started, registry).await?)?;
+            }
+            Operation::Roll(roll) => {
+                // An earlier operation may remove the dead node that endangers the quorum.
+                if position == 0
+                    && let Some(first) = roll.restarted.first()
+                {
+                    require_quorum_without(executor, first, roll).await?;
                 }
-                let remedy = Reason::PortExposed.remedy();
-                summary
-                    .warnings
-                    .extend(review.exposures.iter().map(|exposure| format!("{exposure}; {remedy}")));
+                summary.warnings.extend(check_gates(executor, roll, position == 0).await?);
+                check_roll(executor, roll, document, streams, summary).await?;
             }
-            // The nodes can lock a network out even while the provider's API is down.
-            Err(error) => {
-                summary.notes.push(format!("the changes to the cloud firewall are unknown: {error}"));
+            Operation::RemoveNodes(removal) => {
+                require_logins_for_removal(&executor.forest, removal, registry, summary).await?;
+                check_removal(executor, removal, registry).await?;
             }
+            Operation::Rescue(lost) => {
+                let rescuer = find_rescuer(executor, lost).await?;
+                require_logins(&executor.forest, &NeededLogins::Each(vec![rescuer]), summary).await?;
+            }
+            Operation::Task(task) => check_task(executor, task, document, summary).await?,
+            Operation::ApplySettings(settings) if settings.changes_accounts => {
+                check_accounts(executor, document).await?;
+            }
+            Operation::ApplySettings(_)
+            | Operation::DeliverDocument { .. }
+            | Operation::MoveShare(_)
+            | Operation::ResolveFork
+            | Operation::CleanUp(_)
+            | Operation::AwaitRecovery => {}
+        }
+
+        if let Some(guard) = executor.guard_data(operation).await? {
+            summary.add_stream_effects(guard.plan());
         }
     }
 
-    /// Has the provider check the machines of `nodes`, unless it has done so, and adds its decisions to `target`.
-    pub(crate) async fn order_machines(
-        &mut self,
-        target: &mut ForestDocument,
-        nodes: &[NodeId],
-        registry: &Registry,
-    ) -> Result<&MachineQuote, CliError> {
-        let order = match self.inputs.order.take() {
-            Some(order) => order,
-            None => {
-                let record = self.forest.record.with_document(target)?;
-                self.forest
-                    .provider
-                    .machines
-                    .order(registry, &record, nodes, &self.options.binaries, self.downloader())
-                    .await?
+    let stays_suspended =
+        document.suspends_nimsforest() || operations.iter().any(Operation::suspends_nimsforest);
+    if executor.runs_nimsforest() && executor.document.suspends_nimsforest() && !stays_suspended {
+        check_early_resumption(executor, summary).await?;
+    }
+
+    // A server type that does not exist must fail now, and not when a node is next needed.
+    if document.spec.hetzner != executor.document.spec.hetzner {
+        order_machines(executor, document, &[], registry).await?;
+    }
+    if !executor.is_new && operations.iter().any(updates_firewall) {
+        describe_firewall(executor, document, summary).await;
+    }
+
+    ssh_keys::select(executor, plan).await?;
+    if !plan.summary.changes.is_empty() {
+        assess_clients(executor, plan).await?;
+    }
+    Ok(())
+}
+
+/// Adds the changes to the cloud firewall to the plan, and warns of the rules that expose a port.
+async fn describe_firewall(executor: &Executor<'_>, target: &ForestDocument, summary: &mut PlanSummary) {
+    match executor.forest.provider.machines.review_firewall(&executor.forest, target).await {
+        Ok(review) => {
+            for change in review.changes {
+                summary.add(ChangeAction::Change, "cloud firewall", change);
             }
-        };
-        order.write_target(target)?;
-        Ok(self.inputs.order.insert(order).quote())
+            let remedy = Reason::PortExposed.remedy();
+            summary.warnings.extend(review.exposures.iter().map(|exposure| format!("{exposure}; {remedy}")));
+        }
+        // The nodes can lock a network out even while the provider's API is down.
+        Err(error) => {
+            summary.notes.push(format!("the changes to the cloud firewall are unknown: {error}"));
+        }
+    }
+}
+
+/// Has the provider check the machines of `nodes`, unless it has done so, and adds its decisions to `target`.
+pub(crate) async fn order_machines<'e>(
+    executor: &'e mut Executor<'_>,
+    target: &mut ForestDocument,
+    nodes: &[NodeId],
+    registry: &Registry,
+) -> Result<&'e MachineQuote, CliError> {
+    let order = match executor.inputs.order.take() {
+        Some(order) => order,
+        None => {
+            let record = executor.forest.record.with_document(target)?;
+            executor
+                .forest
+                .provider
+                .machines
+                .order(registry, &record, nodes, &executor.options.binaries, executor.downloader())
+                .await?
+        }
+    };
+    order.write_target(target)?;
+    Ok(executor.inputs.order.insert(order).quote())
+}
+
+/// Has the nats-server of one node check the accounts of `target`. It knows further rules, as against cycles of imports.
+async fn check_accounts(executor: &Executor<'_>, target: &ForestDocument) -> Result<(), CliError> {
+    let node = executor.forest.select_working_node("check the accounts").await?;
+    if executor.forest.host(&node).is_ok() {
+        let config = executor.document.server_config_of(&node).with_accounts_of(&target.spec);
+        executor.forest.call(&node, rpc::CheckOptions(config), &mut ProgressReporter::silent()).await?;
+    }
+    Ok(())
+}
+
+/// Fails if a failed gate would stop `roll`. Returns a warning instead if that node's own turn may heal it, or an
+/// earlier operation, unless `roll` is the first.
+async fn check_gates(
+    executor: &Executor<'_>,
+    roll: &RollingChange,
+    is_first: bool,
+) -> Result<Option<String>, CliError> {
+    let reports = executor.forest.health_reports().await.into_iter().flatten();
+    let failed = reports.filter(|report| report.gate == Some(GateState::Failed));
+    let failed: Vec<_> = failed.map(|report| report.node_id).collect();
+    if roll.is_rollback || roll.restarted.is_empty() {
+        return Ok(None);
+    }
+    let Some(node) = failed.first() else { return Ok(None) };
+
+    let forest = &executor.document.forest;
+    let message = format!("{node} has damaged replicas, so only it may restart");
+    let error = CliError::new(Reason::GateFailed, message).or_next(format!("run `morpheus doctor {forest}`"));
+    let may_heal = !is_first || failed.iter().any(|node| roll.nodes.contains(node));
+    if may_heal { Ok(Some(error.to_string())) } else { Err(error) }
+}
+
+/// Checks that each node can be commanded, and that its own nats-server and agent.yaml accept new options.
+async fn check_roll(
+    executor: &Executor<'_>,
+    roll: &RollingChange,
+    target: &ForestDocument,
+    streams: Option<&StreamInventory>,
+    summary: &mut PlanSummary,
+) -> Result<(), CliError> {
+    if matches!(roll.change, NodeChange::ServerConfig { .. })
+        && executor.is_spec_unconfirmed
+        && roll.nodes.iter().any(|node| !target.next_server_config_of(node).secrets.is_empty())
+    {
+        summary.defer_check(OPTIONS_WITH_SECRETS);
+        return Ok(());
     }
 
-    /// Has the nats-server of one node check the accounts of `target`. It knows further rules, as against cycles of imports.
-    async fn check_accounts(&self, target: &ForestDocument) -> Result<(), CliError> {
-        let node = self.forest.select_working_node("check the accounts").await?;
-        if self.forest.host(&node).is_ok() {
-            let config = self.document.server_config_of(&node).with_accounts_of(&target.spec);
-            self.forest.call(&node, rpc::CheckOptions(config), &mut ProgressReporter::silent()).await?;
-        }
-        Ok(())
-    }
-
-    /// Fails if a failed gate would stop `roll`. Returns a warning instead if that node's own turn may heal it, or an
-    /// earlier operation, unless `roll` is the first.
-    async fn check_gates(&self, roll: &RollingChange, is_first: bool) -> Result<Option<String>, CliError> {
-        let reports = self.forest.health_reports().await.into_iter().flatten();
-        let failed = reports.filter(|report| report.gate == Some(GateState::Failed));
-        let failed: Vec<_> = failed.map(|report| report.node_id).collect();
-        if roll.is_rollback || roll.restarted.is_empty() {
-            return Ok(None);
-        }
-        let Some(node) = failed.first() else { return Ok(None) };
-
-        let forest = &self.document.forest;
-        let message = format!("{node} has damaged replicas, so only it may restart");
-        let error =
-            CliError::new(Reason::GateFailed, message).or_next(format!("run `morpheus doctor {forest}`"));
-        let may_heal = !is_first || failed.iter().any(|node| roll.nodes.contains(node));
-        if may_heal { Ok(Some(error.to_string())) } else { Err(error) }
-    }
-
-    /// Checks that each node can be commanded, and that its own nats-server and agent.yaml accept new options.
-    async fn check_roll(
-        &self,
-        roll: &RollingChange,
-        target: &ForestDocument,
-        streams: Option<&StreamInventory>,
-        summary: &mut PlanSummary,
-    ) -> Result<(), CliError> {
-        if matches!(roll.change, NodeChange::ServerConfig { .. })
-            && self.is_spec_unconfirmed
-            && roll.nodes.iter().any(|node| !target.next_server_config_of(node).secrets.is_empty())
-        {
-            summary.defer_check(OPTIONS_WITH_SECRETS);
-            return Ok(());
-        }
-
-        let check = async |node: &NodeId| -> Result<Vec<String>, CliError> {
-            let progress = &mut ProgressReporter::silent();
-            match roll.change {
-                NodeChange::ServerConfig { .. } if roll.is_rollback => {}
-                NodeChange::ServerConfig { .. } if self.forest.host(node).is_err() => {
-                    return Ok(vec![format!(
-                        "morpheus cannot run commands on {node}, so it checks the options at its turn"
-                    )]);
-                }
-                NodeChange::ServerConfig { .. } => {
-                    let desired = target.next_server_config_of(node);
-                    let output = self.forest.call(node, rpc::CheckOptions(desired.clone()), progress).await?;
-                    if let Some(streams) = streams {
-                        limits::check_node(
-                            &target.server_config_of(node),
-                            &desired,
-                            streams,
-                            node.as_str(),
-                            &output,
-                        )?;
-                    }
-                    let note =
-                        |key: &String| format!("agent.yaml on {node} overrides {}", sanitize::line(key));
-                    return Ok(output.overridden.iter().map(note).collect());
-                }
-                _ => _ = self.forest.host(node)?,
+    let check = async |node: &NodeId| -> Result<Vec<String>, CliError> {
+        let progress = &mut ProgressReporter::silent();
+        match roll.change {
+            NodeChange::ServerConfig { .. } if roll.is_rollback => {}
+            NodeChange::ServerConfig { .. } if executor.forest.host(node).is_err() => {
+                return Ok(vec![format!(
+                    "morpheus cannot run commands on {node}, so it checks the options at its turn"
+                )]);
             }
-            Ok(Vec::new())
-        };
-
-        summary.notes.extend(try_join_all(roll.nodes.iter().map(&check)).await?.concat());
-        Ok(())
-    }
-
-    /// Copies the plan's binaries to the nodes, and asks each agent whether it would run them on its store. This takes too
-    /// long to precede the confirmation, but must precede the signature, because new machines boot what is signed.
-    pub(super) async fn stage_binaries(&self, plan: &Plan) -> Result<(), CliError> {
-        let Some(binaries) = deployment::section::<SignedBinaries>(&plan.document)? else { return Ok(()) };
-        let progress = &mut self.cx.ui.progress();
-        for operation in &plan.operations {
-            let Operation::Roll(roll) = operation else { continue };
-            let NodeChange::Binaries(upgrade) = &roll.change else { continue };
-            for node in &roll.nodes {
-                let request = self.stage_upgrade(node, roll, upgrade.roles, &binaries, progress).await?;
-                let check = rpc::Upgrade { dry_run: true, ..request };
-                if let Err(refusal) = self.forest.call(node, check, progress).await {
-                    discard_refused(&self.forest, &binaries);
-                    let message = format!("{}; nothing was changed", refusal.message);
-                    return Err(CliError { message, ..refusal });
+            NodeChange::ServerConfig { .. } => {
+                let desired = target.next_server_config_of(node);
+                let output = executor.forest.call(node, rpc::CheckOptions(desired.clone()), progress).await?;
+                if let Some(streams) = streams {
+                    limits::check_node(
+                        &target.server_config_of(node),
+                        &desired,
+                        streams,
+                        node.as_str(),
+                        &output,
+                    )?;
                 }
+                let note = |key: &String| format!("agent.yaml on {node} overrides {}", sanitize::line(key));
+                return Ok(output.overridden.iter().map(note).collect());
+            }
+            _ => _ = executor.forest.host(node)?,
+        }
+        Ok(Vec::new())
+    };
+
+    summary.notes.extend(try_join_all(roll.nodes.iter().map(&check)).await?.concat());
+    Ok(())
+}
+
+/// Copies the plan's binaries to the nodes, and asks each agent whether it would run them on its store. This takes too
+/// long to precede the confirmation, but must precede the signature, because new machines boot what is signed.
+pub(super) async fn stage_binaries(executor: &Executor<'_>, plan: &Plan) -> Result<(), CliError> {
+    let Some(binaries) = deployment::section::<SignedBinaries>(&plan.document)? else { return Ok(()) };
+    let progress = &mut executor.cx.ui.progress();
+    for operation in &plan.operations {
+        let Operation::Roll(roll) = operation else { continue };
+        let NodeChange::Binaries(upgrade) = &roll.change else { continue };
+        for node in &roll.nodes {
+            let request = stage_upgrade(executor, node, roll, upgrade.roles, &binaries, progress).await?;
+            let check = rpc::Upgrade { dry_run: true, ..request };
+            if let Err(refusal) = executor.forest.call(node, check, progress).await {
+                discard_refused(&executor.forest, &binaries);
+                let message = format!("{}; nothing was changed", refusal.message);
+                return Err(CliError { message, ..refusal });
             }
         }
-        Ok(())
     }
+    Ok(())
 }
 
 fn updates_firewall(operation: &Operation) -> bool {

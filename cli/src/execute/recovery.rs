@@ -22,86 +22,85 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for the other nodes to notice that a node has started or left. `status` shows a warning that lasts.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
-impl Executor<'_> {
-    /// Waits until all members respond and none fails, and then until their replicas have caught up.
-    pub(super) async fn await_recovery(&self, progress: &mut ProgressReporter) -> Result<(), CliError> {
-        let forest = &self.forest;
-        let id = &forest.record.id;
-        let mut nodes = forest.record.members.clone();
-        nodes.retain(|node| self.document.membership.state_of(node) == Some(MemberState::Active));
-        if let Some((_, error)) = self.inputs.unrepairable.iter().find(|(node, _)| nodes.contains(node)) {
-            return Err(error.clone());
-        }
-
-        let watch = NodeProgressWatch::default();
-        let check =
-            async |node: &NodeId| match forest.provider.http().health(&forest.target_or_machine(node)?).await
-            {
-                Ok(health) if is_working_member(&health.report) => Ok(()),
-                Ok(health) => Err(recovery_gap(&health.report).unless_slow(&watch, &health.report)),
-                // An agent whose new key was just admitted has no certificate yet.
-                Err(cause) if cause.is_unauthenticated_response() => {
-                    Err(MemberGap::pending(cause.to_string()))
-                }
-                Err(cause) => Err(CliError::new(Reason::AgentUnreachable, cause.to_string()).into()),
-            };
-
-        // An operator who sets a timeout may know that a machine is booting.
-        let absence =
-            if self.options.timeout.limit.is_some() { Absence::Expected } else { Absence::Unexpected };
-        let wait = MemberWait { members: &nodes, timeout: self.options.timeout.unwrap_or(RECOVERY_TIMEOUT) };
-        let gaps = wait.until_each(absence, "recovering", progress, check).await;
-
-        // A node that is down may be the reason why the others are unhealthy.
-        if let Some((node, gap)) = gaps.iter().min_by_key(|(_, gap)| gap.is_pending()) {
-            let (state, next) = match gap.is_pending() {
-                true => (
-                    "unhealthy although its machine and agent are running",
-                    format!("run `morpheus logs {id} {node}`"),
-                ),
-                false => ("unreachable", format!("run `morpheus doctor {id}`")),
-            };
-            let message = format!("{node} is still {state}: {gap}");
-            return Err(CliError::new(Reason::NotHealthy, message).or_next(next));
-        }
-        for node in &nodes {
-            progress.finish_if_shown(node.as_str(), "recovered");
-        }
-
-        match forest.wait_for_replicas(&nodes, self.restart_timeout(), progress).await {
-            // The streams cannot be read without ssh access, which starting a cloud server does not need.
-            Err(error) if matches!(error.reason, Reason::SshFailed | Reason::BinaryMissing) => {
-                self.cx
-                    .ui
-                    .print_warning(&format!("could not check that the replicas have caught up: {error}"));
-                Ok(())
-            }
-            Err(error) if error.reason != Reason::ReplicasBehind => {
-                let error = error
-                    .context("the nodes are running, but their streams cannot be read")
-                    .or_next(format!("run `morpheus doctor {id}`"));
-                Err(CliError { reason: Reason::NotHealthy, ..error })
-            }
-            result => result,
-        }
+/// Waits until all members respond and none fails, and then until their replicas have caught up.
+pub(super) async fn await_recovery(
+    executor: &Executor<'_>,
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let forest = &executor.forest;
+    let id = &forest.record.id;
+    let mut nodes = forest.record.members.clone();
+    nodes.retain(|node| executor.document.membership.state_of(node) == Some(MemberState::Active));
+    if let Some((_, error)) = executor.inputs.unrepairable.iter().find(|(node, _)| nodes.contains(node)) {
+        return Err(error.clone());
     }
 
-    /// Lets the warnings about a change clear. They cannot while a node is down.
-    pub(super) async fn settle(&self) {
-        let require_settled = |probes: &[NodeProbeResult]| {
-            let is_settled = probes.iter().any(|probe| probe.health.is_err())
-                || !probes.iter().any(reports_transient_problem);
-            if is_settled { Ok(()) } else { Err(()) }
+    let watch = NodeProgressWatch::default();
+    let check =
+        async |node: &NodeId| match forest.provider.http().health(&forest.target_or_machine(node)?).await {
+            Ok(health) if is_working_member(&health.report) => Ok(()),
+            Ok(health) => Err(recovery_gap(&health.report).unless_slow(&watch, &health.report)),
+            // An agent whose new key was just admitted has no certificate yet.
+            Err(cause) if cause.is_unauthenticated_response() => Err(MemberGap::pending(cause.to_string())),
+            Err(cause) => Err(CliError::new(Reason::AgentUnreachable, cause.to_string()).into()),
         };
-        let timeout = self.options.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
-        _ = self.forest.await_probes(&self.forest.nodes.targets, timeout, require_settled).await;
+
+    // An operator who sets a timeout may know that a machine is booting.
+    let absence =
+        if executor.options.timeout.limit.is_some() { Absence::Expected } else { Absence::Unexpected };
+    let wait = MemberWait { members: &nodes, timeout: executor.options.timeout.unwrap_or(RECOVERY_TIMEOUT) };
+    let gaps = wait.until_each(absence, "recovering", progress, check).await;
+
+    // A node that is down may be the reason why the others are unhealthy.
+    if let Some((node, gap)) = gaps.iter().min_by_key(|(_, gap)| gap.is_pending()) {
+        let (state, next) = match gap.is_pending() {
+            true => (
+                "unhealthy although its machine and agent are running",
+                format!("run `morpheus logs {id} {node}`"),
+            ),
+            false => ("unreachable", format!("run `morpheus doctor {id}`")),
+        };
+        let message = format!("{node} is still {state}: {gap}");
+        return Err(CliError::new(Reason::NotHealthy, message).or_next(next));
+    }
+    for node in &nodes {
+        progress.finish_if_shown(node.as_str(), "recovered");
     }
 
-    pub(super) async fn print_remaining_warnings(&self) {
-        let probes = self.forest.probe_all().await;
-        for warning in probes.iter().filter_map(describe_unhealthy_node) {
-            self.cx.ui.print_info(&warning);
+    match forest.wait_for_replicas(&nodes, executor.restart_timeout(), progress).await {
+        // The streams cannot be read without ssh access, which starting a cloud server does not need.
+        Err(error) if matches!(error.reason, Reason::SshFailed | Reason::BinaryMissing) => {
+            executor
+                .cx
+                .ui
+                .print_warning(&format!("could not check that the replicas have caught up: {error}"));
+            Ok(())
         }
+        Err(error) if error.reason != Reason::ReplicasBehind => {
+            let error = error
+                .context("the nodes are running, but their streams cannot be read")
+                .or_next(format!("run `morpheus doctor {id}`"));
+            Err(CliError { reason: Reason::NotHealthy, ..error })
+        }
+        result => result,
+    }
+}
+
+/// Lets the warnings about a change clear. They cannot while a node is down.
+pub(super) async fn settle(executor: &Executor<'_>) {
+    let require_settled = |probes: &[NodeProbeResult]| {
+        let is_settled =
+            probes.iter().any(|probe| probe.health.is_err()) || !probes.iter().any(reports_transient_problem);
+        if is_settled { Ok(()) } else { Err(()) }
+    };
+    let timeout = executor.options.timeout.unwrap_or(SETTLE_TIMEOUT).min(SETTLE_TIMEOUT);
+    _ = executor.forest.await_probes(&executor.forest.nodes.targets, timeout, require_settled).await;
+}
+
+pub(super) async fn print_remaining_warnings(executor: &Executor<'_>) {
+    let probes = executor.forest.probe_all().await;
+    for warning in probes.iter().filter_map(describe_unhealthy_node) {
+        executor.cx.ui.print_info(&warning);
     }
 }
 

@@ -23,6 +23,8 @@ use forest_core::streams::{HELD, format_count, format_name_list};
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::settings::{apply_settings, await_accounts};
+use crate::execute::task::check_bucket;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupContentArgs, BackupSignerArg, MAX_CHECKED_MANIFESTS, OpenedBackup};
 use crate::observe::state::is_working_member;
@@ -38,465 +40,455 @@ use crate::ui::{format_node_list, pluralize};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Executor<'_> {
-    /// Adds each stream of `restore` to `summary`, or fails with the reasons why the forest cannot take them.
-    pub(super) async fn check_restore(
-        &mut self,
-        restore: &BackupRestore,
-        target: &ForestDocument,
-        summary: &mut PlanSummary,
-    ) -> Result<(), CliError> {
-        self.inputs.takes_over_restore = self.document.unfinished_restore().is_some();
-        let backup = self.open_backup(restore)?;
-        if !restore.accept_revoked {
-            // Since the backup was opened, the nodes may have supplied a document that the share withheld.
-            backup.require_not_revoked_in(&self.document)?;
-        }
-        require_files(&backup).map_err(|error| self.advise_on_damage(error, restore, &backup))?;
+/// Adds each stream of `restore` to `summary`, or fails with the reasons why the forest cannot take them.
+pub(super) async fn check_restore(
+    executor: &mut Executor<'_>,
+    restore: &BackupRestore,
+    target: &ForestDocument,
+    summary: &mut PlanSummary,
+) -> Result<(), CliError> {
+    executor.inputs.takes_over_restore = executor.document.unfinished_restore().is_some();
+    let backup = open_backup(executor, restore)?;
+    if !restore.accept_revoked {
+        // Since the backup was opened, the nodes may have supplied a document that the share withheld.
+        backup.require_not_revoked_in(&executor.document)?;
+    }
+    require_files(&backup).map_err(|error| advise_on_damage(executor, error, restore, &backup))?;
 
-        summary.notes.push(format!("the streams come from backup {}", restore.reference));
-        summary.notes.extend(backup.author_note());
-        if backup.manifest.backup.during_restore {
-            summary
-                .warnings
-                .push("the backup is of a partly restored forest, and may lack streams".to_owned());
-        }
+    summary.notes.push(format!("the streams come from backup {}", restore.reference));
+    summary.notes.extend(backup.author_note());
+    if backup.manifest.backup.during_restore {
+        summary.warnings.push("the backup is of a partly restored forest, and may lack streams".to_owned());
+    }
 
-        if self.forest.record.status == ForestLifecycleStatus::Provisioning {
-            for snapshot in &backup.snapshots {
-                describe_unchecked(&snapshot.stream, summary);
-            }
-            return self.check_snapshots(&backup).await;
-        }
-
-        let node = self.forest.select_working_node("restore the backup").await?;
-        let (mut request, files) = self.restore_request(restore, &backup).await;
-
-        // The node can check these streams only when it has their accounts, which it does before it restores any.
-        let is_in_new_account = |snapshot: &mut UnlockedSnapshot| {
-            let account = account_of(&snapshot.stream.name);
-            self.document.spec.account(account).is_none() && target.spec.account(account).is_some()
-        };
-        for snapshot in request.snapshots.extract_if(.., is_in_new_account) {
+    if executor.forest.record.status == ForestLifecycleStatus::Provisioning {
+        for snapshot in &backup.snapshots {
             describe_unchecked(&snapshot.stream, summary);
         }
-
-        let plan = self.forest.call_with_files(&node, request, files, &mut self.cx.ui.progress()).await;
-        let plan = plan.map_err(|error| self.advise_on_damage(error, restore, &backup))?;
-        if !plan.blockers.is_empty() {
-            let causes: Vec<_> = plan.blockers.iter().map(|blocker| sanitize::line(blocker)).collect();
-            let message = format!(
-                "the backup cannot be restored, and no stream was changed:\n  {}",
-                causes.join("\n  ")
-            );
-            let error = CliError::new(Reason::RestoreRefused, message);
-            if restore.is_resumed {
-                return Err(error.with_next(self.restore_alternatives(restore)));
-            }
-            return Err(error);
-        }
-
-        if self.keeps_holding_stream(restore, &backup)
-            && let Some(held) = backup.snapshots.iter().find(|snapshot| snapshot.stream.name == HELD)
-        {
-            summary.notes.push(format!(
-                "{HELD} is kept, so what clients publish once NimsForest has stopped is processed afterwards; only \
-                 --stream {HELD} restores its copy, which has {}",
-                format_count(held.stream.messages, "message")
-            ));
-        }
-
-        for stream in &plan.streams {
-            let name = sanitize::line(&stream.name);
-            let contents = describe_contents(stream, &backup);
-            match stream.action {
-                StreamRestoreAction::Keep => {
-                    summary.notes.push(format!("{name} is already restored, and is kept"));
-                }
-                StreamRestoreAction::Create => summary.add(ChangeAction::Restore, name, contents),
-                StreamRestoreAction::Replace => {
-                    let fate = match restore.takes_safety_backup {
-                        true => "backed up, and then deleted",
-                        false => "permanently deleted",
-                    };
-                    let displaced = describe_displaced(stream.displaced);
-                    let detail = format!("{contents}; its {displaced} and its consumers will be {fate}");
-                    summary.add(ChangeAction::Replace, name, detail);
-                    self.inputs.replaced_streams.push(stream.name.clone());
-                }
-            }
-            for difference in &stream.live_differences {
-                summary.add(ChangeAction::Change, sanitize::line(&stream.name), sanitize::line(difference));
-            }
-            summary.notes.extend(remarks(stream));
-        }
-
-        let has_bucket = self.document.spec.backup.as_ref().is_some_and(|backup| backup.to.is_some());
-        if restore.takes_safety_backup
-            && !self.inputs.replaced_streams.is_empty()
-            && self.share().is_built_in()
-            && !has_bucket
-        {
-            let message = "the streams cannot be backed up first, because the forest has no bucket; nothing was \
-                changed";
-            let next = "take a backup into another directory with --to, and then add --no-safety-backup";
-            return Err(CliError::new(Reason::BackupTargetMissing, message).with_next(next));
-        }
-
-        self.results.tasks.restored.streams = plan.streams;
-        Ok(())
+        return check_snapshots(executor, &backup).await;
     }
 
-    /// Checks that the planned server can restore the snapshots, before any machine is created.
-    async fn check_snapshots(&self, backup: &OpenedBackup) -> Result<(), CliError> {
-        let needed = backup.server_version();
-        if let Some(quote) = self.inputs.order.as_ref().map(|order| order.quote())
-            && quote.binaries.engine_kind == EngineKind::NatsServer
-            && let Some(server) = &quote.local_engine
-            && let Some(found) = node_server_version(server).await
-            && found < needed
-            && !found.has_same_minor(needed)
-        {
-            let message =
-                format!("nats-server {found} cannot restore a backup of {needed}; nothing was changed");
-            let next = "pass a newer one with --engine-binary";
-            return Err(CliError::new(Reason::RestoreRefused, message).with_next(next));
-        }
-        Ok(())
+    let node = executor.forest.select_working_node("restore the backup").await?;
+    let (mut request, files) = restore_request(executor, restore, &backup).await;
+
+    // The node can check these streams only when it has their accounts, which it does before it restores any.
+    let is_in_new_account = |snapshot: &mut UnlockedSnapshot| {
+        let account = account_of(&snapshot.stream.name);
+        executor.document.spec.account(account).is_none() && target.spec.account(account).is_some()
+    };
+    for snapshot in request.snapshots.extract_if(.., is_in_new_account) {
+        describe_unchecked(&snapshot.stream, summary);
     }
 
-    pub(super) async fn restore(
-        &mut self,
-        restore: &BackupRestore,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let backup = self.open_backup(restore)?;
-        let forest = &self.document.forest;
-        if restore.closed_ports != ClosedPorts::None {
-            self.apply_settings(&SettingsChange::default(), progress).await?;
+    let plan = executor.forest.call_with_files(&node, request, files, &mut executor.cx.ui.progress()).await;
+    let plan = plan.map_err(|error| advise_on_damage(executor, error, restore, &backup))?;
+    if !plan.blockers.is_empty() {
+        let causes: Vec<_> = plan.blockers.iter().map(|blocker| sanitize::line(blocker)).collect();
+        let message =
+            format!("the backup cannot be restored, and no stream was changed:\n  {}", causes.join("\n  "));
+        let error = CliError::new(Reason::RestoreRefused, message);
+        if restore.is_resumed {
+            return Err(error.with_next(restore_alternatives(executor, restore)));
         }
+        return Err(error);
+    }
 
-        let node = self.forest.select_working_node("restore the backup").await?;
-        let (planned, files) = self.restore_request(restore, &backup).await;
-        let request = rpc::Restore {
-            planned,
-            confirmed_replacements: self.inputs.replaced_streams.clone(),
-            backup: restore.backup.clone(),
-            takes_safety_backup: restore.takes_safety_backup,
-        };
-        let report = match self.forest.call_with_files(&node, request, files, progress).await {
-            Ok(report) => report,
-            Err(error) => {
-                let error = self.advise_on_outage(self.advise_on_damage(error, restore, &backup)).await;
-                return Err(match self.describe_safety_backups(restore) {
-                    Some(saved) => error.with_note(saved),
-                    None => error,
-                });
+    if keeps_holding_stream(executor, restore, &backup)
+        && let Some(held) = backup.snapshots.iter().find(|snapshot| snapshot.stream.name == HELD)
+    {
+        summary.notes.push(format!(
+            "{HELD} is kept, so what clients publish once NimsForest has stopped is processed afterwards; only \
+             --stream {HELD} restores its copy, which has {}",
+            format_count(held.stream.messages, "message")
+        ));
+    }
+
+    for stream in &plan.streams {
+        let name = sanitize::line(&stream.name);
+        let contents = describe_contents(stream, &backup);
+        match stream.action {
+            StreamRestoreAction::Keep => {
+                summary.notes.push(format!("{name} is already restored, and is kept"));
             }
-        };
-
-        // The safety backup of a later attempt lacks the streams that an earlier one has deleted.
-        let is_later_attempt = restore.is_resumed || self.inputs.takes_over_restore;
-        let saved = if is_later_attempt { self.describe_safety_backups(restore) } else { None };
-        let undo = saved.or_else(|| report.safety_backup.as_ref().map(|id| self.describe_undo(id)));
-
-        let streams = &report.streams;
-        let lines = &mut self.results.tasks.lines;
-        let count = pluralize(streams.len(), "stream");
-        lines.push(format!("restored {count} from backup {} into {forest}", restore.reference));
-        if !streams.is_empty() {
-            let rows = streams.iter().map(|stream| {
-                vec![
-                    stream.name.clone(),
-                    stream.action.label().to_owned(),
-                    describe_contents(stream, &backup),
-                ]
-            });
-            lines.push(render_short_table(&["stream", "action", "contents"], rows));
+            StreamRestoreAction::Create => summary.add(ChangeAction::Restore, name, contents),
+            StreamRestoreAction::Replace => {
+                let fate = match restore.takes_safety_backup {
+                    true => "backed up, and then deleted",
+                    false => "permanently deleted",
+                };
+                let displaced = describe_displaced(stream.displaced);
+                let detail = format!("{contents}; its {displaced} and its consumers will be {fate}");
+                summary.add(ChangeAction::Replace, name, detail);
+                executor.inputs.replaced_streams.push(stream.name.clone());
+            }
         }
-        lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
-        lines.extend(undo.map(|text| format!("undo:     {text}")));
-
-        let probes = self.forest.probe_all().await;
-        // The servers tend to place the streams that are restored together on the same nodes.
-        if streams.iter().filter(|stream| stream.replicas < probes.len()).count() > 1 {
-            lines.push(format!("next:     to spread the streams, run `morpheus stream rebalance {forest}`"));
+        for difference in &stream.live_differences {
+            summary.add(ChangeAction::Change, sanitize::line(&stream.name), sanitize::line(difference));
         }
-        for probe in probes.iter().filter(|probe| probe.health.is_err()) {
-            let silent = &probe.target.node;
-            lines.push(format!("warning:  {silent} does not respond; run `morpheus doctor {forest}`"));
-        }
-        self.results.tasks.restored = report;
+        summary.notes.extend(remarks(stream));
+    }
 
-        // A forest that was planted for the restore has already taken an empty scheduled backup, which would count
-        // as the last good one for a whole interval. After a partial restore, however, `latest` must keep selecting the
-        // backup that has the other streams.
-        if self.document.spec.backup_schedule().is_some()
-            && self.document.instance != backup.manifest.backup.instance
-            && restore.streams.is_empty()
-        {
-            let request = rpc::BackUp { streams: Vec::new(), full: false, ends_restore: true };
-            let result = self.forest.call(&node, request, &mut self.cx.ui.progress()).await;
-            let result = result.and_then(|new| match new.backup.incompleteness() {
-                Some(fault) => Err(fault.into()),
-                None => Ok(new.backup.id),
-            });
-            lines.push(match result {
-                Ok(id) => format!("note:     took backup {id} of the restored streams"),
-                Err(err) => format!(
-                    "warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
-                    sanitize::line(&err.message)
-                ),
+    let has_bucket = executor.document.spec.backup.as_ref().is_some_and(|backup| backup.to.is_some());
+    if restore.takes_safety_backup
+        && !executor.inputs.replaced_streams.is_empty()
+        && executor.share().is_built_in()
+        && !has_bucket
+    {
+        let message = "the streams cannot be backed up first, because the forest has no bucket; nothing was \
+            changed";
+        let next = "take a backup into another directory with --to, and then add --no-safety-backup";
+        return Err(CliError::new(Reason::BackupTargetMissing, message).with_next(next));
+    }
+
+    executor.results.tasks.restored.streams = plan.streams;
+    Ok(())
+}
+
+/// Checks that the planned server can restore the snapshots, before any machine is created.
+async fn check_snapshots(executor: &Executor<'_>, backup: &OpenedBackup) -> Result<(), CliError> {
+    let needed = backup.server_version();
+    if let Some(quote) = executor.inputs.order.as_ref().map(|order| order.quote())
+        && quote.binaries.engine_kind == EngineKind::NatsServer
+        && let Some(server) = &quote.local_engine
+        && let Some(found) = node_server_version(server).await
+        && found < needed
+        && !found.has_same_minor(needed)
+    {
+        let message = format!("nats-server {found} cannot restore a backup of {needed}; nothing was changed");
+        let next = "pass a newer one with --engine-binary";
+        return Err(CliError::new(Reason::RestoreRefused, message).with_next(next));
+    }
+    Ok(())
+}
+
+pub(super) async fn run_restore(
+    executor: &mut Executor<'_>,
+    restore: &BackupRestore,
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let backup = open_backup(executor, restore)?;
+    let forest = &executor.document.forest;
+    if restore.closed_ports != ClosedPorts::None {
+        apply_settings(executor, &SettingsChange::default(), progress).await?;
+    }
+
+    let node = executor.forest.select_working_node("restore the backup").await?;
+    let (planned, files) = restore_request(executor, restore, &backup).await;
+    let request = rpc::Restore {
+        planned,
+        confirmed_replacements: executor.inputs.replaced_streams.clone(),
+        backup: restore.backup.clone(),
+        takes_safety_backup: restore.takes_safety_backup,
+    };
+    let report = match executor.forest.call_with_files(&node, request, files, progress).await {
+        Ok(report) => report,
+        Err(error) => {
+            let error = advise_on_outage(executor, advise_on_damage(executor, error, restore, &backup)).await;
+            return Err(match describe_safety_backups(executor, restore) {
+                Some(saved) => error.with_note(saved),
+                None => error,
             });
         }
-        Ok(())
-    }
+    };
 
-    /// Chooses the next step of a restore that has failed with `error` while a node is down. A repeated restore would fail
-    /// too, because the meta leader keeps placing replicas on that node, whereas a repair starts the node first.
-    async fn advise_on_outage(&self, error: CliError) -> CliError {
-        // The node that has died may be the one that was doing the work.
-        if !matches!(error.reason, Reason::RestoreFailed | Reason::SshFailed | Reason::AgentUnreachable) {
-            return error;
-        }
+    // The safety backup of a later attempt lacks the streams that an earlier one has deleted.
+    let is_later_attempt = restore.is_resumed || executor.inputs.takes_over_restore;
+    let saved = if is_later_attempt { describe_safety_backups(executor, restore) } else { None };
+    let undo = saved.or_else(|| report.safety_backup.as_ref().map(|id| describe_undo(executor, id)));
 
-        let probes = self.forest.probe_all().await;
-        let silent: Vec<_> =
-            probes.iter().filter(|probe| probe.health.is_err()).map(|probe| &probe.target.node).collect();
-        if silent.is_empty() {
-            return error;
-        }
-
-        let repair = format!("run `morpheus node repair {}`", self.document.forest);
-        let nodes = format_node_list(&silent);
-        let next = match self.forest.provider.kind() {
-            Some(MachineProviderKind::Local | MachineProviderKind::Hetzner) => {
-                format!("{repair}, which starts {nodes} and resumes the restore")
-            }
-            Some(MachineProviderKind::Ssh) | None => {
-                format!("power on or reconnect {nodes}, and then {repair} to resume the restore")
-            }
-        };
-        CliError { reason: Reason::RestoreFailed, ..error }.with_next(next)
-    }
-
-    fn describe_undo(&self, safety_backup: impl std::fmt::Display) -> String {
-        format!(
-            "`morpheus backup restore {} --from {safety_backup} --overwrite` brings the replaced streams back; that \
-             backup stays until you delete it",
-            self.document.forest
-        )
-    }
-
-    /// Names the recent safety backups of `restore`. An attempt that did not finish has reported none.
-    fn describe_safety_backups(&self, restore: &BackupRestore) -> Option<String> {
-        if !restore.overwrite {
-            return None;
-        }
-
-        let repository = BackupLocation::target(self.share(), &self.document.forest).ok()?.repository;
-        let trust = BackupTrust::of(&self.document);
-        let is_own = |id: &BackupId| {
-            repository
-                .verified(id, &trust)
-                .is_ok_and(|found| found.manifest.backup.before_restore_of.as_ref() == Some(&restore.backup))
-        };
-        let recent = repository.ids().ok()?.into_iter().take(MAX_CHECKED_MANIFESTS);
-        let ids = recent.filter(is_own).map(|id| id.to_string()).collect::<Vec<_>>();
-        if ids.is_empty() {
-            return None;
-        }
-
-        if let [id] = ids.as_slice() {
-            // It may belong to an earlier restore of the same backup.
-            return Some(format!(
-                "streams that this backup replaces were saved in {id} (named by the time in UTC); \
-                 unless that was before this restore began, {}",
-                self.describe_undo(id)
-            ));
-        }
-
-        let ids = ids.join(", ");
-        let undo = self.describe_undo("ID");
-        Some(format!(
-            "streams that this backup replaces were saved in {ids} (named by the time in UTC); \
-             only the earliest since this restore began has them all; with its ID, {undo}"
-        ))
-    }
-
-    /// Waits until the servers have loaded the accounts' limits, and fails unless every restored stream works with them.
-    pub(super) async fn enforce_account_limits(&self) -> Result<(), CliError> {
-        self.await_accounts().await?;
-        let check = || async {
-            let inventory = self.read_streams().await?;
-            let restored = self.results.tasks.restored.streams.iter().map(|stream| stream.name.as_str());
-            let broken: Vec<_> = restored
-                .filter(|name| {
-                    inventory.stream(name).is_none_or(|stream| stream.replication.leader.is_none())
-                })
-                .collect();
-            if broken.is_empty() {
-                return Ok(());
-            }
-            let message = format!(
-                "these streams were restored, but are now absent or unreadable: {}",
-                sanitize::line(&format_name_list(&broken))
-            );
-            let next = format!("run `morpheus doctor {}`", self.document.forest);
-            Err(CliError::new(Reason::RestoreFailed, message).or_next(next))
-        };
-        Poller::new(self.restart_timeout(), POLL_INTERVAL).until(check).await
-    }
-
-    /// Waits until the ports that a restore has closed are open, and until the nodes that respond are healthy.
-    pub(super) async fn await_clients_served(&self) -> Result<(), CliError> {
-        let progress = &mut self.cx.ui.progress();
-        self.apply_settings(&SettingsChange::default(), progress).await?;
-        let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
-            let Some(failing) = reports.iter().find(|report| !is_working_member(report)) else {
-                return Break(Ok(()));
-            };
-            let message = format!(
-                "the restore has ended, but {} is unhealthy: {}",
-                failing.node_id,
-                describe_cause(failing)
-            );
-            let next = format!("run `morpheus doctor {}`", self.document.forest);
-            Continue(Err(CliError::new(Reason::NotHealthy, sanitize::line(&message)).or_next(next)))
+    let streams = &report.streams;
+    let lines = &mut executor.results.tasks.lines;
+    let count = pluralize(streams.len(), "stream");
+    lines.push(format!("restored {count} from backup {} into {forest}", restore.reference));
+    if !streams.is_empty() {
+        let rows = streams.iter().map(|stream| {
+            vec![stream.name.clone(), stream.action.label().to_owned(), describe_contents(stream, &backup)]
         });
-        wait.await
+        lines.push(render_short_table(&["stream", "action", "contents"], rows));
+    }
+    lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
+    lines.extend(undo.map(|text| format!("undo:     {text}")));
+
+    let probes = executor.forest.probe_all().await;
+    // The servers tend to place the streams that are restored together on the same nodes.
+    if streams.iter().filter(|stream| stream.replicas < probes.len()).count() > 1 {
+        lines.push(format!("next:     to spread the streams, run `morpheus stream rebalance {forest}`"));
+    }
+    for probe in probes.iter().filter(|probe| probe.health.is_err()) {
+        let silent = &probe.target.node;
+        lines.push(format!("warning:  {silent} does not respond; run `morpheus doctor {forest}`"));
+    }
+    executor.results.tasks.restored = report;
+
+    // A forest that was planted for the restore has already taken an empty scheduled backup, which would count
+    // as the last good one for a whole interval. After a partial restore, however, `latest` must keep selecting the
+    // backup that has the other streams.
+    if executor.document.spec.backup_schedule().is_some()
+        && executor.document.instance != backup.manifest.backup.instance
+        && restore.streams.is_empty()
+    {
+        let request = rpc::BackUp { streams: Vec::new(), full: false, ends_restore: true };
+        let result = executor.forest.call(&node, request, &mut executor.cx.ui.progress()).await;
+        let result = result.and_then(|new| match new.backup.incompleteness() {
+            Some(fault) => Err(fault.into()),
+            None => Ok(new.backup.id),
+        });
+        lines.push(match result {
+            Ok(id) => format!("note:     took backup {id} of the restored streams"),
+            Err(err) => format!(
+                "warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
+                sanitize::line(&err.message)
+            ),
+        });
+    }
+    Ok(())
+}
+
+/// Chooses the next step of a restore that has failed with `error` while a node is down. A repeated restore would fail
+/// too, because the meta leader keeps placing replicas on that node, whereas a repair starts the node first.
+async fn advise_on_outage(executor: &Executor<'_>, error: CliError) -> CliError {
+    // The node that has died may be the one that was doing the work.
+    if !matches!(error.reason, Reason::RestoreFailed | Reason::SshFailed | Reason::AgentUnreachable) {
+        return error;
     }
 
-    /// Opens the backup, or names the key or the directory that this machine lacks.
-    fn open_backup(&self, restore: &BackupRestore) -> Result<Rc<OpenedBackup>, CliError> {
-        if let Some(backup) = &self.inputs.backup {
-            return Ok(Rc::clone(backup));
+    let probes = executor.forest.probe_all().await;
+    let silent: Vec<_> =
+        probes.iter().filter(|probe| probe.health.is_err()).map(|probe| &probe.target.node).collect();
+    if silent.is_empty() {
+        return error;
+    }
+
+    let repair = format!("run `morpheus node repair {}`", executor.document.forest);
+    let nodes = format_node_list(&silent);
+    let next = match executor.forest.provider.kind() {
+        Some(MachineProviderKind::Local | MachineProviderKind::Hetzner) => {
+            format!("{repair}, which starts {nodes} and resumes the restore")
         }
-        // On another device, the operator key may do instead of the file.
-        let identity = restore.identity.clone().filter(|path| path.is_file());
-        let content = BackupContentArgs {
-            stream: restore.streams.clone(),
-            identity,
-            signer: BackupSignerArg { key: restore.signer.clone() },
-            accept_revoked: restore.accept_revoked,
-        };
-        OpenedBackup::open(&self.document.forest.clone().into(), &restore.reference, &content, self.cx)
-            .map(Rc::new)
-            .map_err(|error| {
-                let alternatives = self.restore_alternatives(restore);
-                let next = match error.next_step() {
-                    Some(first) => format!("{first}; to do so, {alternatives}"),
-                    None => alternatives,
-                };
-                error.context("cannot resume the restore on this machine").with_next(next)
-            })
-    }
-
-    /// Says how to proceed if `restore` cannot be resumed as it is.
-    fn restore_alternatives(&self, restore: &BackupRestore) -> String {
-        let forest = &self.document.forest;
-        let command = self.restore_command(restore);
-        format!("adapt and run `{command}`, or give up with `morpheus node repair {forest} --cancel`")
-    }
-
-    /// Replaces the usual remedy if `error` is about a damaged file. A new backup cannot bring back what a forest has lost.
-    fn advise_on_damage(&self, error: CliError, restore: &BackupRestore, backup: &OpenedBackup) -> CliError {
-        if error.reason != Reason::BackupCorrupt {
-            return error;
+        Some(MachineProviderKind::Ssh) | None => {
+            format!("power on or reconnect {nodes}, and then {repair} to resume the restore")
         }
-        let is_half_recreated = restore.closed_ports == ClosedPorts::All && !self.is_new;
-        let forest = &self.document.forest;
-        let advice = match backup.older_without_file(error.damaged_file.as_deref(), &restore.streams) {
-            Some(id) => {
-                let reference = backup.reference_to(&id);
-                let command = if self.inputs.backup.is_some() && !self.has_record {
-                    // Only the command line has the machines and binaries for a forest that is yet to be planted.
-                    self.cx.ui.command_with(&[("--from", reference)])
-                } else {
-                    let overwrite = restore.overwrite || is_half_recreated;
-                    self.restore_command(&BackupRestore { reference, overwrite, ..restore.clone() })
-                };
-                format!(
-                    "the older backup {id} does not need that file; to go back to it, run `{command}`; afterwards,"
-                )
-            }
-            None if is_half_recreated || self.inputs.takes_over_restore => {
-                format!(
-                    "no older backup can take its place; run `morpheus node repair {forest} --cancel`; afterwards,"
-                )
-            }
-            None => "no older backup can take its place;".to_owned(),
-        };
-        error.with_next(format!("{advice} you can restore the intact streams of this backup with --stream"))
+    };
+    CliError { reason: Reason::RestoreFailed, ..error }.with_next(next)
+}
+
+fn describe_undo(executor: &Executor<'_>, safety_backup: impl std::fmt::Display) -> String {
+    format!(
+        "`morpheus backup restore {} --from {safety_backup} --overwrite` brings the replaced streams back; that \
+         backup stays until you delete it",
+        executor.document.forest
+    )
+}
+
+/// Names the recent safety backups of `restore`. An attempt that did not finish has reported none.
+fn describe_safety_backups(executor: &Executor<'_>, restore: &BackupRestore) -> Option<String> {
+    if !restore.overwrite {
+        return None;
     }
 
-    fn restore_command(&self, restore: &BackupRestore) -> String {
-        let forest = &self.document.forest;
-        let mut words =
-            vec![format!("morpheus backup restore {forest} --from {}", quote(&restore.reference))];
-        words.extend(restore.streams.iter().map(|stream| format!("--stream {}", quote(stream))));
-        words.extend(
-            restore.identity.iter().map(|path| format!("--identity {}", quote(&path.to_string_lossy()))),
+    let repository = BackupLocation::target(executor.share(), &executor.document.forest).ok()?.repository;
+    let trust = BackupTrust::of(&executor.document);
+    let is_own = |id: &BackupId| {
+        repository
+            .verified(id, &trust)
+            .is_ok_and(|found| found.manifest.backup.before_restore_of.as_ref() == Some(&restore.backup))
+    };
+    let recent = repository.ids().ok()?.into_iter().take(MAX_CHECKED_MANIFESTS);
+    let ids = recent.filter(is_own).map(|id| id.to_string()).collect::<Vec<_>>();
+    if ids.is_empty() {
+        return None;
+    }
+
+    if let [id] = ids.as_slice() {
+        // It may belong to an earlier restore of the same backup.
+        return Some(format!(
+            "streams that this backup replaces were saved in {id} (named by the time in UTC); \
+             unless that was before this restore began, {}",
+            describe_undo(executor, id)
+        ));
+    }
+
+    let ids = ids.join(", ");
+    let undo = describe_undo(executor, "ID");
+    Some(format!(
+        "streams that this backup replaces were saved in {ids} (named by the time in UTC); \
+         only the earliest since this restore began has them all; with its ID, {undo}"
+    ))
+}
+
+/// Waits until the servers have loaded the accounts' limits, and fails unless every restored stream works with them.
+pub(super) async fn enforce_account_limits(executor: &Executor<'_>) -> Result<(), CliError> {
+    await_accounts(executor).await?;
+    let check = || async {
+        let inventory = executor.read_streams().await?;
+        let restored = executor.results.tasks.restored.streams.iter().map(|stream| stream.name.as_str());
+        let broken: Vec<_> = restored
+            .filter(|name| inventory.stream(name).is_none_or(|stream| stream.replication.leader.is_none()))
+            .collect();
+        if broken.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "these streams were restored, but are now absent or unreadable: {}",
+            sanitize::line(&format_name_list(&broken))
         );
-        words.extend(restore.signer.iter().map(|key| format!("--signer {key}")));
+        let next = format!("run `morpheus doctor {}`", executor.document.forest);
+        Err(CliError::new(Reason::RestoreFailed, message).or_next(next))
+    };
+    Poller::new(executor.restart_timeout(), POLL_INTERVAL).until(check).await
+}
 
-        if restore.accept_revoked {
-            words.push("--accept-revoked".to_owned());
-        }
-        if restore.overwrite {
-            words.push("--overwrite".to_owned());
-        }
-        if !restore.takes_safety_backup {
-            words.push("--no-safety-backup".to_owned());
-        }
-        words.join(" ")
-    }
-
-    /// Returns whether the forest's own `HELD` stays. It has what publishers send while NimsForest is suspended.
-    fn keeps_holding_stream(&self, restore: &BackupRestore, backup: &OpenedBackup) -> bool {
-        let is_own_backup = self.document.instance == backup.manifest.backup.instance;
-        self.runs_nimsforest() && is_own_backup && restore.streams.is_empty()
-    }
-
-    /// Returns where the node reads the files of `backup`. This machine sends them unless the node can read them itself.
-    async fn snapshot_location(&self, backup: &OpenedBackup) -> SnapshotLocation {
-        let owner = backup.repository.forest().clone();
-        if self.share().backups(&owner).display_path("") == backup.repository.display_path("") {
-            return SnapshotLocation::Share(owner);
-        }
-        let own = self.document.backup_bucket().ok().flatten();
-        let is_own_bucket = own
-            .zip(backup.bucket.as_ref())
-            .is_some_and(|(own, used)| own.url == used.url && own.endpoint == used.endpoint);
-        // The credentials of a recreated forest may have been revoked since its backup.
-        match is_own_bucket && self.check_bucket(&self.document, true).await.is_ok() {
-            true => SnapshotLocation::Bucket(owner),
-            false => SnapshotLocation::Caller,
-        }
-    }
-
-    async fn restore_request<'b>(
-        &self,
-        restore: &BackupRestore,
-        backup: &'b OpenedBackup,
-    ) -> (rpc::PlanRestore, RpcFileAccess<'b>) {
-        let OpenedBackup { repository, snapshots, .. } = backup;
-        let location = self.snapshot_location(backup).await;
-        let files = match location {
-            SnapshotLocation::Caller => RpcFileAccess::Read(repository, snapshots),
-            _ => RpcFileAccess::None,
+/// Waits until the ports that a restore has closed are open, and until the nodes that respond are healthy.
+pub(super) async fn await_clients_served(executor: &Executor<'_>) -> Result<(), CliError> {
+    let progress = &mut executor.cx.ui.progress();
+    apply_settings(executor, &SettingsChange::default(), progress).await?;
+    let wait = executor.forest.await_reports(executor.restart_timeout(), |reports| {
+        let Some(failing) = reports.iter().find(|report| !is_working_member(report)) else {
+            return Break(Ok(()));
         };
-        let is_restored = |snapshot: &&UnlockedSnapshot| {
-            snapshot.stream.name != HELD || !self.keeps_holding_stream(restore, backup)
-        };
-        let request = rpc::PlanRestore {
-            snapshots: snapshots.iter().filter(is_restored).cloned().collect(),
-            location,
-            overwrite: restore.overwrite,
-            resume: restore.is_resumed,
-        };
-        (request, files)
+        let message = format!(
+            "the restore has ended, but {} is unhealthy: {}",
+            failing.node_id,
+            describe_cause(failing)
+        );
+        let next = format!("run `morpheus doctor {}`", executor.document.forest);
+        Continue(Err(CliError::new(Reason::NotHealthy, sanitize::line(&message)).or_next(next)))
+    });
+    wait.await
+}
+
+/// Opens the backup, or names the key or the directory that this machine lacks.
+fn open_backup(executor: &Executor<'_>, restore: &BackupRestore) -> Result<Rc<OpenedBackup>, CliError> {
+    if let Some(backup) = &executor.inputs.backup {
+        return Ok(Rc::clone(backup));
     }
+    // On another device, the operator key may do instead of the file.
+    let identity = restore.identity.clone().filter(|path| path.is_file());
+    let content = BackupContentArgs {
+        stream: restore.streams.clone(),
+        identity,
+        signer: BackupSignerArg { key: restore.signer.clone() },
+        accept_revoked: restore.accept_revoked,
+    };
+    OpenedBackup::open(&executor.document.forest.clone().into(), &restore.reference, &content, executor.cx)
+        .map(Rc::new)
+        .map_err(|error| {
+            let alternatives = restore_alternatives(executor, restore);
+            let next = match error.next_step() {
+                Some(first) => format!("{first}; to do so, {alternatives}"),
+                None => alternatives,
+            };
+            error.context("cannot resume the restore on this machine").with_next(next)
+        })
+}
+
+/// Says how to proceed if `restore` cannot be resumed as it is.
+fn restore_alternatives(executor: &Executor<'_>, restore: &BackupRestore) -> String {
+    let forest = &executor.document.forest;
+    let command = restore_command(executor, restore);
+    format!("adapt and run `{command}`, or give up with `morpheus node repair {forest} --cancel`")
+}
+
+/// Replaces the usual remedy if `error` is about a damaged file. A new backup cannot bring back what a forest has lost.
+fn advise_on_damage(
+    executor: &Executor<'_>,
+    error: CliError,
+    restore: &BackupRestore,
+    backup: &OpenedBackup,
+) -> CliError {
+    if error.reason != Reason::BackupCorrupt {
+        return error;
+    }
+    let is_half_recreated = restore.closed_ports == ClosedPorts::All && !executor.is_new;
+    let forest = &executor.document.forest;
+    let advice = match backup.older_without_file(error.damaged_file.as_deref(), &restore.streams) {
+        Some(id) => {
+            let reference = backup.reference_to(&id);
+            let command = if executor.inputs.backup.is_some() && !executor.has_record {
+                // Only the command line has the machines and binaries for a forest that is yet to be planted.
+                executor.cx.ui.command_with(&[("--from", reference)])
+            } else {
+                let overwrite = restore.overwrite || is_half_recreated;
+                restore_command(executor, &BackupRestore { reference, overwrite, ..restore.clone() })
+            };
+            format!(
+                "the older backup {id} does not need that file; to go back to it, run `{command}`; afterwards,"
+            )
+        }
+        None if is_half_recreated || executor.inputs.takes_over_restore => {
+            format!(
+                "no older backup can take its place; run `morpheus node repair {forest} --cancel`; afterwards,"
+            )
+        }
+        None => "no older backup can take its place;".to_owned(),
+    };
+    error.with_next(format!("{advice} you can restore the intact streams of this backup with --stream"))
+}
+
+fn restore_command(executor: &Executor<'_>, restore: &BackupRestore) -> String {
+    let forest = &executor.document.forest;
+    let mut words = vec![format!("morpheus backup restore {forest} --from {}", quote(&restore.reference))];
+    words.extend(restore.streams.iter().map(|stream| format!("--stream {}", quote(stream))));
+    words
+        .extend(restore.identity.iter().map(|path| format!("--identity {}", quote(&path.to_string_lossy()))));
+    words.extend(restore.signer.iter().map(|key| format!("--signer {key}")));
+
+    if restore.accept_revoked {
+        words.push("--accept-revoked".to_owned());
+    }
+    if restore.overwrite {
+        words.push("--overwrite".to_owned());
+    }
+    if !restore.takes_safety_backup {
+        words.push("--no-safety-backup".to_owned());
+    }
+    words.join(" ")
+}
+
+/// Returns whether the forest's own `HELD` stays. It has what publishers send while NimsForest is suspended.
+fn keeps_holding_stream(executor: &Executor<'_>, restore: &BackupRestore, backup: &OpenedBackup) -> bool {
+    let is_own_backup = executor.document.instance == backup.manifest.backup.instance;
+    executor.runs_nimsforest() && is_own_backup && restore.streams.is_empty()
+}
+
+/// Returns where the node reads the files of `backup`. This machine sends them unless the node can read them itself.
+async fn snapshot_location(executor: &Executor<'_>, backup: &OpenedBackup) -> SnapshotLocation {
+    let owner = backup.repository.forest().clone();
+    if executor.share().backups(&owner).display_path("") == backup.repository.display_path("") {
+        return SnapshotLocation::Share(owner);
+    }
+    let own = executor.document.backup_bucket().ok().flatten();
+    let is_own_bucket = own
+        .zip(backup.bucket.as_ref())
+        .is_some_and(|(own, used)| own.url == used.url && own.endpoint == used.endpoint);
+    // The credentials of a recreated forest may have been revoked since its backup.
+    match is_own_bucket && check_bucket(executor, &executor.document, true).await.is_ok() {
+        true => SnapshotLocation::Bucket(owner),
+        false => SnapshotLocation::Caller,
+    }
+}
+
+async fn restore_request<'b>(
+    executor: &Executor<'_>,
+    restore: &BackupRestore,
+    backup: &'b OpenedBackup,
+) -> (rpc::PlanRestore, RpcFileAccess<'b>) {
+    let OpenedBackup { repository, snapshots, .. } = backup;
+    let location = snapshot_location(executor, backup).await;
+    let files = match location {
+        SnapshotLocation::Caller => RpcFileAccess::Read(repository, snapshots),
+        _ => RpcFileAccess::None,
+    };
+    let is_restored = |snapshot: &&UnlockedSnapshot| {
+        snapshot.stream.name != HELD || !keeps_holding_stream(executor, restore, backup)
+    };
+    let request = rpc::PlanRestore {
+        snapshots: snapshots.iter().filter(is_restored).cloned().collect(),
+        location,
+        overwrite: restore.overwrite,
+        resume: restore.is_resumed,
+    };
+    (request, files)
 }
 
 /// Fails if a selected stream lacks a file. It reads none.

@@ -34,132 +34,128 @@ use crate::ui::progress::ProgressReporter;
 /// Maximum wait for a server that is starting, before it counts as down.
 const SERVER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl Executor<'_> {
-    pub(super) async fn roll(
-        &mut self,
-        roll: &RollingChange,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), OperationError> {
-        let mut unchecked = Vec::new();
-        for batch in batches(roll) {
-            let turns = try_join_all(batch.iter().map(|node| NodeTurn::begin(self, roll, node))).await?;
-            if let NodeChange::ServerConfig { .. } = roll.change {
-                self.sign(|document| {
+pub(super) async fn roll(
+    executor: &mut Executor<'_>,
+    roll: &RollingChange,
+    progress: &mut ProgressReporter,
+) -> Result<(), OperationError> {
+    let mut unchecked = Vec::new();
+    for batch in batches(roll) {
+        let turns = try_join_all(batch.iter().map(|node| NodeTurn::begin(executor, roll, node))).await?;
+        if let NodeChange::ServerConfig { .. } = roll.change {
+            executor
+                .sign(|document| {
                     for node in batch {
                         document.assign_server_config(node, &document.next_server_config_of(node));
                     }
                 })
                 .await?;
-            }
+        }
 
-            for turn in turns {
-                // A node counts as failed until `check_turns` reports that it has passed, so any early return names it.
-                // A deployment is exempt: it fails on the node that NimsForest has moved to, which the error names.
-                if !matches!(roll.change, NodeChange::EngineFiles(_)) {
-                    self.report_node(turn.node(), NodeResultStatus::Failed);
-                }
-                turn.change(self, progress).await?;
-                // A server that was down may need the next ones for a quorum.
-                let is_deferred = roll.is_rollback || turn.was_down();
-                unchecked.push(turn);
-                if !is_deferred {
-                    self.check_turns(&mut unchecked, progress).await?;
-                }
+        for turn in turns {
+            // A node counts as failed until `check_turns` reports that it has passed, so any early return names it.
+            // A deployment is exempt: it fails on the node that NimsForest has moved to, which the error names.
+            if !matches!(roll.change, NodeChange::EngineFiles(_)) {
+                executor.report_node(turn.node(), NodeResultStatus::Failed);
             }
+            turn.change(executor, progress).await?;
+            // A server that was down may need the next ones for a quorum.
+            let is_deferred = roll.is_rollback || turn.was_down();
+            unchecked.push(turn);
+            if !is_deferred {
+                check_turns(executor, &mut unchecked, progress).await?;
+            }
+        }
 
-            // The assignments of a server configuration show its progress, and the last node ends the operation.
-            if unchecked.is_empty()
-                && !matches!(roll.change, NodeChange::ServerConfig { .. })
-                && batch.last() != roll.nodes.last()
-            {
-                self.sign(|document| {
+        // The assignments of a server configuration show its progress, and the last node ends the operation.
+        if unchecked.is_empty()
+            && !matches!(roll.change, NodeChange::ServerConfig { .. })
+            && batch.last() != roll.nodes.last()
+        {
+            executor
+                .sign(|document| {
                     journal::complete_nodes(document, &Operation::Roll(roll.clone()), batch);
                 })
                 .await?;
-            }
-        }
-
-        self.check_turns(&mut unchecked, progress).await
-    }
-
-    async fn check_turns(
-        &mut self,
-        turns: &mut Vec<NodeTurn<'_>>,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), OperationError> {
-        for turn in turns.drain(..) {
-            turn.check(self, progress).await?;
-            self.report_node(turn.node(), NodeResultStatus::Pass);
-        }
-        Ok(())
-    }
-
-    pub(super) fn restart_timeout(&self) -> Duration {
-        self.options.timeout.unwrap_or(self.forest.provider.restart_timeout())
-    }
-
-    pub(super) fn restart_options(&self, roll: &RollingChange) -> RestartOptions {
-        RestartOptions {
-            wait: self.restart_timeout(),
-            accept_data_loss: self.options.safety.accept_data_loss,
-            allow_downgrade: matches!(&roll.change, NodeChange::Binaries(upgrade) if upgrade.allow_downgrade),
-            is_rollback: roll.is_rollback,
         }
     }
 
-    /// Fails with `not_healthy` if the restart of `node` would cost the quorum, because other nodes are down.
-    pub(super) async fn require_quorum_without(
-        &self,
-        node: &NodeId,
-        roll: &RollingChange,
-    ) -> Result<(), CliError> {
-        let absent = self.forest.nodes.absent.len();
-        let size = self.forest.nodes.targets.len() + absent;
+    check_turns(executor, &mut unchecked, progress).await
+}
 
-        // A rollback must not wait for the nodes that the change may have broken, but it respects all others.
-        let mut others = self.forest.probed_members();
-        others.retain(|other| !roll.is_rollback || other == node || !roll.nodes.contains(other));
-        let ask_server = async |member: &NodeId| {
-            let report = self.forest.member_health(member).await.map_err(|error| error.message)?;
-            let server = &report.checks[HealthCheckName::NatsServer];
-            if server.status == HealthStatus::Fail {
-                return Err(server.output.clone());
-            }
-            Ok(meta_group_size(&report))
-        };
+async fn check_turns(
+    executor: &mut Executor<'_>,
+    turns: &mut Vec<NodeTurn<'_>>,
+    progress: &mut ProgressReporter,
+) -> Result<(), OperationError> {
+    for turn in turns.drain(..) {
+        turn.check(executor, progress).await?;
+        executor.report_node(turn.node(), NodeResultStatus::Pass);
+    }
+    Ok(())
+}
 
-        let wait =
-            MemberWait { members: &others, timeout: self.restart_timeout().min(SERVER_RECOVERY_TIMEOUT) };
-        let servers = wait
-            .until(ask_server, |responses| {
-                let mut servers = ServerSurvey { size, absent, down: Vec::new(), group_size: None };
-                for (id, response) in &responses.latest {
-                    match &response.result {
-                        Ok(reported) => servers.group_size = servers.group_size.max(*reported),
-                        Err(cause) => servers.down.push((id.clone(), cause.clone())),
-                    }
+pub(super) fn restart_options(executor: &Executor<'_>, roll: &RollingChange) -> RestartOptions {
+    RestartOptions {
+        wait: executor.restart_timeout(),
+        accept_data_loss: executor.options.safety.accept_data_loss,
+        allow_downgrade: matches!(&roll.change, NodeChange::Binaries(upgrade) if upgrade.allow_downgrade),
+        is_rollback: roll.is_rollback,
+    }
+}
+
+/// Fails with `not_healthy` if the restart of `node` would cost the quorum, because other nodes are down.
+pub(super) async fn require_quorum_without(
+    executor: &Executor<'_>,
+    node: &NodeId,
+    roll: &RollingChange,
+) -> Result<(), CliError> {
+    let absent = executor.forest.nodes.absent.len();
+    let size = executor.forest.nodes.targets.len() + absent;
+
+    // A rollback must not wait for the nodes that the change may have broken, but it respects all others.
+    let mut others = executor.forest.probed_members();
+    others.retain(|other| !roll.is_rollback || other == node || !roll.nodes.contains(other));
+    let ask_server = async |member: &NodeId| {
+        let report = executor.forest.member_health(member).await.map_err(|error| error.message)?;
+        let server = &report.checks[HealthCheckName::NatsServer];
+        if server.status == HealthStatus::Fail {
+            return Err(server.output.clone());
+        }
+        Ok(meta_group_size(&report))
+    };
+
+    let wait =
+        MemberWait { members: &others, timeout: executor.restart_timeout().min(SERVER_RECOVERY_TIMEOUT) };
+    let servers = wait
+        .until(ask_server, |responses| {
+            let mut servers = ServerSurvey { size, absent, down: Vec::new(), group_size: None };
+            for (id, response) in &responses.latest {
+                match &response.result {
+                    Ok(reported) => servers.group_size = servers.group_size.max(*reported),
+                    Err(cause) => servers.down.push((id.clone(), cause.clone())),
                 }
-                responses.end_if(servers.allows_restart_of(node), servers)
-            })
-            .await;
-        if servers.allows_restart_of(node) {
-            return Ok(());
-        }
-
-        let absent =
-            self.forest.nodes.absent.iter().map(|absent| format!("{}: {}", absent.node_id, absent.error));
-        let causes: Vec<_> =
-            servers.down.iter().map(|(id, cause)| format!("{id}: {cause}")).chain(absent).collect();
-        let message = format!(
-            "{node} was not restarted, because the forest would have no quorum while other nodes are down ({})",
-            causes.join("; ")
-        );
-        let next = format!(
-            "run `morpheus doctor {}` first, because the restart of an only survivor can make a rescue impossible",
-            self.forest.record.id
-        );
-        Err(CliError::new(Reason::NotHealthy, message).or_next(next))
+            }
+            responses.end_if(servers.allows_restart_of(node), servers)
+        })
+        .await;
+    if servers.allows_restart_of(node) {
+        return Ok(());
     }
+
+    let absent =
+        executor.forest.nodes.absent.iter().map(|absent| format!("{}: {}", absent.node_id, absent.error));
+    let causes: Vec<_> =
+        servers.down.iter().map(|(id, cause)| format!("{id}: {cause}")).chain(absent).collect();
+    let message = format!(
+        "{node} was not restarted, because the forest would have no quorum while other nodes are down ({})",
+        causes.join("; ")
+    );
+    let next = format!(
+        "run `morpheus doctor {}` first, because the restart of an only survivor can make a rescue impossible",
+        executor.forest.record.id
+    );
+    Err(CliError::new(Reason::NotHealthy, message).or_next(next))
 }
 
 /// Returns the groups of nodes that change together, in their order.

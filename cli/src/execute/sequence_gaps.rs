@@ -11,46 +11,44 @@ use crate::plan::task::gap_obstacle_error;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
-impl Executor<'_> {
-    /// Returns the gaps that the streams' leaders confirm. The inventory only selects the streams to ask about, because it
-    /// reads the servers at different moments.
-    ///
-    /// # Errors
-    /// Fails if the streams cannot be read.
-    pub(crate) async fn find_sequence_gaps(&self) -> Result<Vec<SequenceGap>, CliError> {
-        let forest = &self.forest;
-        let http = forest.provider.http();
-        let probes = http.probe_all(&forest.nodes.targets).await;
-        // A healthy forest needs no login in this way, unless its agents hide the streams from this machine.
-        let inventory = match stream_inventory(http, forest.record.id.as_str(), &probes).await {
-            Ok(inventory) => inventory,
-            Err(_) => forest.stream_inventory_from_node(&probes).await?,
-        };
-        let mut gaps = Vec::new();
-        for request in inventory.streams.iter().filter_map(query_if_suspect) {
-            let node = forest.select_working_node("check the consumers").await?;
-            gaps.extend(forest.query(&node, request).await?);
-        }
-        Ok(gaps)
+/// Returns the gaps that the streams' leaders confirm. The inventory only selects the streams to ask about, because it
+/// reads the servers at different moments.
+///
+/// # Errors
+/// Fails if the streams cannot be read.
+pub(crate) async fn find_sequence_gaps(executor: &Executor<'_>) -> Result<Vec<SequenceGap>, CliError> {
+    let forest = &executor.forest;
+    let http = forest.provider.http();
+    let probes = http.probe_all(&forest.nodes.targets).await;
+    // A healthy forest needs no login in this way, unless its agents hide the streams from this machine.
+    let inventory = match stream_inventory(http, forest.record.id.as_str(), &probes).await {
+        Ok(inventory) => inventory,
+        Err(_) => forest.stream_inventory_from_node(&probes).await?,
+    };
+    let mut gaps = Vec::new();
+    for request in inventory.streams.iter().filter_map(query_if_suspect) {
+        let node = forest.select_working_node("check the consumers").await?;
+        gaps.extend(forest.query(&node, request).await?);
     }
+    Ok(gaps)
+}
 
-    /// The node reads the positions again, so a plan that is out of date does no harm.
-    pub(super) async fn advance_stream(
-        &mut self,
-        planned: &SequenceGap,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let node = self.forest.select_working_node("correct the consumers").await?;
-        let SequenceGap { stream, consumers, .. } = planned.clone();
-        let request = CloseSequenceGap { stream, consumers, dry_run: false };
-        let Some(gap) = self.forest.call(&node, request, progress).await? else { return Ok(()) };
-        if let Some(error) = gap_obstacle_error(&gap) {
-            return Err(error);
-        }
-        let line = format!("advanced {} to sequence {}", sanitize::line(&gap.stream), gap.delivered_seq);
-        self.results.tasks.lines.push(line);
-        Ok(())
+/// The node reads the positions again, so a plan that is out of date does no harm.
+pub(super) async fn advance_stream(
+    executor: &mut Executor<'_>,
+    planned: &SequenceGap,
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let node = executor.forest.select_working_node("correct the consumers").await?;
+    let SequenceGap { stream, consumers, .. } = planned.clone();
+    let request = CloseSequenceGap { stream, consumers, dry_run: false };
+    let Some(gap) = executor.forest.call(&node, request, progress).await? else { return Ok(()) };
+    if let Some(error) = gap_obstacle_error(&gap) {
+        return Err(error);
     }
+    let line = format!("advanced {} to sequence {}", sanitize::line(&gap.stream), gap.delivered_seq);
+    executor.results.tasks.lines.push(line);
+    Ok(())
 }
 
 fn query_if_suspect(stream: &InventoryStream) -> Option<CloseSequenceGap> {

@@ -26,122 +26,119 @@ use crate::ui::progress::ProgressReporter;
 /// Maximum wait for the members to reach the new host. That normally takes a second.
 const REACH_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Executor<'_> {
-    /// Moves the share, and waits until the members use it.
-    pub(super) async fn move_share(
-        &mut self,
-        share_move: &ShareMove,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let former_host = self.document.share.as_ref().and_then(|share| share.host.clone());
-        let mut members = self.sign_move(share_move.to.as_ref(), progress).await?;
+/// Moves the share, and waits until the members use it.
+pub(super) async fn move_share(
+    executor: &mut Executor<'_>,
+    share_move: &ShareMove,
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let former_host = executor.document.share.as_ref().and_then(|share| share.host.clone());
+    let mut members = sign_move(executor, share_move.to.as_ref(), progress).await?;
 
-        // A host whose agent is stopped is started by a later operation.
-        let Some(host) = &share_move.to else { return Ok(()) };
-        if self.forest.member_health(host).await.is_err() {
-            return Ok(());
-        }
-
-        members.retain(|node| Some(node) != former_host.as_ref() && !self.excused.contains(node));
-        let check = async |node: &NodeId| {
-            let report = self.forest.report_following(node, &self.document).await?;
-            let uses_share = report.checks[HealthCheckName::ShareMounted].status == HealthStatus::Pass;
-            if uses_share { Ok(()) } else { Err(MemberGap::pending(format!("it does not reach {host}"))) }
-        };
-        let wait = MemberWait { members: &members, timeout: REACH_TIMEOUT };
-        let gaps = wait.until_each(Absence::Unexpected, "switching to the new share", progress, check).await;
-
-        let Some((node, _)) = gaps.iter().find(|(_, gap)| gap.is_pending()) else { return Ok(()) };
-        let message = format!("the share has moved, but {node} does not reach {host}");
-        let next = "allow TCP port 8223 between the nodes, and run this command again";
-        Err(CliError::new(Reason::ShareHostUnreachable, message).with_next(next))
+    // A host whose agent is stopped is started by a later operation.
+    let Some(host) = &share_move.to else { return Ok(()) };
+    if executor.forest.member_health(host).await.is_err() {
+        return Ok(());
     }
 
-    /// Lets the `started` nodes find a built-in share, and gives it to the first of them if no node has it yet.
-    pub(super) async fn introduce_share(
-        &mut self,
-        started: &[NodeId],
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        if self.document.share.as_ref().is_some_and(|location| location.host.is_none()) {
-            self.sign_move(started.first(), progress).await?;
-        }
-        match self.forest.deliver_document(started).await.into_iter().next() {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
+    members.retain(|node| Some(node) != former_host.as_ref() && !executor.excused.contains(node));
+    let check = async |node: &NodeId| {
+        let report = executor.forest.report_following(node, &executor.document).await?;
+        let uses_share = report.checks[HealthCheckName::ShareMounted].status == HealthStatus::Pass;
+        if uses_share { Ok(()) } else { Err(MemberGap::pending(format!("it does not reach {host}"))) }
+    };
+    let wait = MemberWait { members: &members, timeout: REACH_TIMEOUT };
+    let gaps = wait.until_each(Absence::Unexpected, "switching to the new share", progress, check).await;
+
+    let Some((node, _)) = gaps.iter().find(|(_, gap)| gap.is_pending()) else { return Ok(()) };
+    let message = format!("the share has moved, but {node} does not reach {host}");
+    let next = "allow TCP port 8223 between the nodes, and run this command again";
+    Err(CliError::new(Reason::ShareHostUnreachable, message).with_next(next))
+}
+
+/// Lets the `started` nodes find a built-in share, and gives it to the first of them if no node has it yet.
+pub(super) async fn introduce_share(
+    executor: &mut Executor<'_>,
+    started: &[NodeId],
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    if executor.document.share.as_ref().is_some_and(|location| location.host.is_none()) {
+        sign_move(executor, started.first(), progress).await?;
+    }
+    match executor.forest.deliver_document(started).await.into_iter().next() {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
+}
+
+/// Moves the share `to` its new host, if it has one, and returns the members that respond.
+pub(super) async fn sign_move(
+    executor: &mut Executor<'_>,
+    to: Option<&NodeId>,
+    progress: &mut ProgressReporter,
+) -> Result<Vec<NodeId>, CliError> {
+    let share = executor.share();
+    let id = &executor.document.forest.clone();
+    progress.set_status("share", "asking the members");
+    let copies = share.copies(id);
+    let reading = executor.forest.read_document(SilentAgents::AskMachines).await?;
+    // A proposal that cannot succeed would only take the share from those who store it.
+    reading.require_majority(&executor.excused)?;
+
+    let current = share.unseal(reading.current.clone());
+    if current.content().operations != executor.document.operations
+        || current.content().share != executor.document.share
+        || !executor.has_record && current.content().version() != executor.document.version()
+    {
+        let message = "stopped, because another command has changed the forest or moved its share";
+        return Err(CliError::new(Reason::Busy, message).with_next("run this command again"));
+    }
+    executor.document = current.content().clone();
+    executor.commit(current).await.map_err(CommitFailure::before_signing)?;
+
+    let location = ShareLocation {
+        generation: executor.document.share_generation() + 1,
+        host: to.cloned(),
+        addresses: to.into_iter().flat_map(|host| signed_addresses(&executor.document, host)).collect(),
+        is_proposed: true,
+    };
+    commit_location(executor, location.clone(), &copies).await?;
+    executor.cx.lock.release();
+
+    let confirmation =
+        commit_location(executor, ShareLocation { is_proposed: false, ..location }, &copies).await?;
+    share.save_own_copy(&confirmation)?;
+    if to.is_none() {
+        share.replace_local_files(id, &confirmation, copies)?;
     }
 
-    /// Moves the share `to` its new host, if it has one, and returns the members that respond.
-    pub(super) async fn sign_move(
-        &mut self,
-        to: Option<&NodeId>,
-        progress: &mut ProgressReporter,
-    ) -> Result<Vec<NodeId>, CliError> {
-        let share = self.share();
-        let id = &self.document.forest.clone();
-        progress.set_status("share", "asking the members");
-        let copies = share.copies(id);
-        let reading = self.forest.read_document(SilentAgents::AskMachines).await?;
-        // A proposal that cannot succeed would only take the share from those who store it.
-        reading.require_majority(&self.excused)?;
+    // The old share does not announce the move, so the members outside the majority get the document too.
+    let members: Vec<NodeId> =
+        executor.document.admitted_nodes().filter(|node| reading.has_answer_from(node)).cloned().collect();
+    executor.forest.deliver_document(&members).await;
+    executor.cx.lock.acquire(share, id).await?;
+    progress.finish("share", &to.map_or("waiting for a node".to_owned(), |host| format!("kept by {host}")));
+    Ok(members)
+}
 
-        let current = share.unseal(reading.current.clone());
-        if current.content().operations != self.document.operations
-            || current.content().share != self.document.share
-            || !self.has_record && current.content().version() != self.document.version()
-        {
-            let message = "stopped, because another command has changed the forest or moved its share";
-            return Err(CliError::new(Reason::Busy, message).with_next("run this command again"));
-        }
-        self.document = current.content().clone();
-        self.commit(current).await.map_err(CommitFailure::before_signing)?;
-
-        let location = ShareLocation {
-            generation: self.document.share_generation() + 1,
-            host: to.cloned(),
-            addresses: to.into_iter().flat_map(|host| signed_addresses(&self.document, host)).collect(),
-            is_proposed: true,
-        };
-        self.commit_location(location.clone(), &copies).await?;
-        self.cx.lock.release();
-
-        let confirmation =
-            self.commit_location(ShareLocation { is_proposed: false, ..location }, &copies).await?;
-        share.save_own_copy(&confirmation)?;
-        if to.is_none() {
-            share.replace_local_files(id, &confirmation, copies)?;
-        }
-
-        // The old share does not announce the move, so the members outside the majority get the document too.
-        let members: Vec<NodeId> =
-            self.document.admitted_nodes().filter(|node| reading.has_answer_from(node)).cloned().collect();
-        self.forest.deliver_document(&members).await;
-        self.cx.lock.acquire(share, id).await?;
-        progress
-            .finish("share", &to.map_or("waiting for a node".to_owned(), |host| format!("kept by {host}")));
-        Ok(members)
+/// Signs and commits the share's `location`. The new host gets the document first, with the `copies` of the files.
+async fn commit_location(
+    executor: &mut Executor<'_>,
+    location: ShareLocation,
+    copies: &ShareCopies,
+) -> Result<TrustedDocument, CliError> {
+    let mut next = executor.document.clone();
+    next.share = Some(location.clone());
+    let signed = executor.share().sign_unpublished(&next)?;
+    let unfinished = |cause: CliError| {
+        let message = format!("the move of the share is unfinished: {}", cause.message);
+        CliError::with_remedy(Reason::ShareMoving, message)
+    };
+    if let Some(host) = &location.host {
+        let request = MoveShare { document: signed.file().clone(), copies: copies.clone() };
+        executor.forest.query_machine(host, request).await.map_err(unfinished)?;
     }
-
-    /// Signs and commits the share's `location`. The new host gets the document first, with the `copies` of the files.
-    async fn commit_location(
-        &mut self,
-        location: ShareLocation,
-        copies: &ShareCopies,
-    ) -> Result<TrustedDocument, CliError> {
-        let mut next = self.document.clone();
-        next.share = Some(location.clone());
-        let signed = self.share().sign_unpublished(&next)?;
-        let unfinished = |cause: CliError| {
-            let message = format!("the move of the share is unfinished: {}", cause.message);
-            CliError::with_remedy(Reason::ShareMoving, message)
-        };
-        if let Some(host) = &location.host {
-            let request = MoveShare { document: signed.file().clone(), copies: copies.clone() };
-            self.forest.query_machine(host, request).await.map_err(unfinished)?;
-        }
-        self.commit(signed.clone()).await?;
-        self.document = signed.content().clone();
-        Ok(signed)
-    }
+    executor.commit(signed.clone()).await?;
+    executor.document = signed.content().clone();
+    Ok(signed)
 }

@@ -11,6 +11,7 @@ use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::execute::commit::CommitFailure;
+use crate::execute::settings::await_accounts;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Plan, journal, members};
@@ -117,7 +118,7 @@ impl Executor<'_> {
         self.commit(self.share().read_last_verified(&next.forest)?)
             .await
             .map_err(CommitFailure::before_signing)?;
-        self.await_accounts().await?;
+        await_accounts(self).await?;
 
         // That wait gives up on a silent agent, whose server may still run without the accounts.
         for node in self.forest.probed_members() {

@@ -18,7 +18,10 @@ use futures::future::try_join_all;
 
 use crate::config::SpecSource;
 use crate::error::CliError;
-use crate::execute::rotation::ClientCaBundleReport;
+use crate::execute::restore::{check_restore, run_restore};
+use crate::execute::revoke::resume_lockout;
+use crate::execute::rotation::{ClientCaBundleReport, await_new_root};
+use crate::execute::sequence_gaps::advance_stream;
 use crate::execute::{ExecutionResults, Executor, ssh_keys};
 use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
 use crate::observe::backup::instances::existing_backups_warning;
@@ -46,192 +49,187 @@ pub(crate) struct TaskResults {
     pub(crate) restored: RestoreReport,
 }
 
-impl Executor<'_> {
-    /// Makes the checks of `task` that need I/O, and adds what they find to `summary`. It changes nothing.
-    pub(super) async fn check_task(
-        &mut self,
-        task: &Task,
-        target: &ForestDocument,
-        summary: &mut PlanSummary,
-    ) -> Result<(), CliError> {
-        match task {
-            Task::RotateShareAccounts
-                if self.forest.provider.kind() != Some(MachineProviderKind::Hetzner) =>
-            {
-                Err(unmanaged_share_accounts_error(&self.document.forest))
-            }
-            Task::RotateShareAccounts => self.forest.all_targets().map(drop),
-            // Wrong credentials must not replace working ones. A new forest has no node to ask yet.
-            Task::CheckBucket if self.forest.record.status != ForestLifecycleStatus::Provisioning => {
-                // The spec chooses both the endpoint and the variable whose value is sent to it as the key's ID.
-                if self.is_spec_unconfirmed {
-                    summary.defer_check("the bucket of backup.to and its credentials");
-                    return Ok(());
-                }
-                self.check_bucket(target, self.options.safety.dry_run).await.map(drop)
-            }
-            Task::CheckBucket if self.is_new => {
-                if self.is_spec_unconfirmed {
-                    summary.defer_check(
-                        "whether backup.to already has the backups of another forest of this name",
-                    );
-                } else {
-                    summary.warnings.extend(existing_backups_warning(target).await?);
-                }
-                Ok(())
-            }
-            Task::Restore(restore) => self.check_restore(restore, target, summary).await,
-            _ => Ok(()),
+/// Makes the checks of `task` that need I/O, and adds what they find to `summary`. It changes nothing.
+pub(super) async fn check_task(
+    executor: &mut Executor<'_>,
+    task: &Task,
+    target: &ForestDocument,
+    summary: &mut PlanSummary,
+) -> Result<(), CliError> {
+    match task {
+        Task::RotateShareAccounts
+            if executor.forest.provider.kind() != Some(MachineProviderKind::Hetzner) =>
+        {
+            Err(unmanaged_share_accounts_error(&executor.document.forest))
         }
+        Task::RotateShareAccounts => executor.forest.all_targets().map(drop),
+        // Wrong credentials must not replace working ones. A new forest has no node to ask yet.
+        Task::CheckBucket if executor.forest.record.status != ForestLifecycleStatus::Provisioning => {
+            // The spec chooses both the endpoint and the variable whose value is sent to it as the key's ID.
+            if executor.is_spec_unconfirmed {
+                summary.defer_check("the bucket of backup.to and its credentials");
+                return Ok(());
+            }
+            check_bucket(executor, target, executor.options.safety.dry_run).await.map(drop)
+        }
+        Task::CheckBucket if executor.is_new => {
+            if executor.is_spec_unconfirmed {
+                summary
+                    .defer_check("whether backup.to already has the backups of another forest of this name");
+            } else {
+                summary.warnings.extend(existing_backups_warning(target).await?);
+            }
+            Ok(())
+        }
+        Task::Restore(restore) => check_restore(executor, restore, target, summary).await,
+        _ => Ok(()),
     }
+}
 
-    pub(super) async fn run_task(
-        &mut self,
-        task: &Task,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let forest = &self.forest;
-        let machines = &forest.provider.machines;
+pub(super) async fn run_task(
+    executor: &mut Executor<'_>,
+    task: &Task,
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let forest = &executor.forest;
+    let machines = &forest.provider.machines;
 
-        match task {
-            Task::ApplyDeclarations(removed) => {
-                // What is deleted on purpose must not count against a restart of the same command.
-                self.compare_streams().await?;
-                self.apply_declarations(removed, progress).await?;
+    match task {
+        Task::ApplyDeclarations(removed) => {
+            // What is deleted on purpose must not count against a restart of the same command.
+            executor.compare_streams().await?;
+            apply_declarations(executor, removed, progress).await?;
+        }
+        Task::Promote(node) => {
+            let request = rpc::Promote { wait: executor.restart_timeout() };
+            executor.results.tasks.switchover = Some(forest.call(node, request, progress).await?);
+            executor.report_node(node, NodeResultStatus::Pass);
+        }
+        Task::Rebalance => {
+            let timeout = executor.options.timeout.unwrap_or(REBALANCE_TIMEOUT);
+            let moves = forest
+                .rebalance(rpc::Rebalance { timeout, ..rpc::Rebalance::default() }, executor.cx.ui)
+                .await?;
+            executor.results.tasks.lines.push(format!("moved {}", moves.summary()));
+            executor.results.tasks.moves = Some(moves);
+        }
+        Task::RepairReplicas(streams) => repair_replicas(executor, streams, progress).await?,
+        Task::PassVariables(names) => {
+            let variables = executor.document.engine_variables().filter(|(name, _)| names.contains(name));
+            let values: Vec<_> = variables.map(|(name, value)| (name.clone(), value.clone())).collect();
+            executor.results.tasks.lines.push(machines.set_env(&forest.record, &values, progress).await?);
+        }
+        Task::AdvanceStream(gap) => advance_stream(executor, gap, progress).await?,
+        Task::PinOperators => forest.pin_operators(&executor.document, progress).await?,
+        Task::UpdateSshKeys(update) => {
+            executor.results.tasks.lines.extend(ssh_keys::update_servers(forest, update, progress).await?);
+        }
+        Task::SwitchRoot => await_new_root(executor, progress).await?,
+        Task::RotateShareAccounts => {
+            let mut outcomes = Vec::new();
+            // An unreachable node must not block the others.
+            for NodeProbeAddress { node, ip, .. } in &forest.nodes.targets {
+                let result = machines.rotate_share_account(forest, node, progress).await;
+                outcomes.push(NodeOutcome { node: node.clone(), address: Some(ip.to_string()), result });
             }
-            Task::Promote(node) => {
-                let request = rpc::Promote { wait: self.restart_timeout() };
-                self.results.tasks.switchover = Some(forest.call(node, request, progress).await?);
-                self.report_node(node, NodeResultStatus::Pass);
-            }
-            Task::Rebalance => {
-                let timeout = self.options.timeout.unwrap_or(REBALANCE_TIMEOUT);
-                let moves = forest
-                    .rebalance(rpc::Rebalance { timeout, ..rpc::Rebalance::default() }, self.cx.ui)
-                    .await?;
-                self.results.tasks.lines.push(format!("moved {}", moves.summary()));
-                self.results.tasks.moves = Some(moves);
-            }
-            Task::RepairReplicas(streams) => self.repair_replicas(streams, progress).await?,
-            Task::PassVariables(names) => {
-                let variables = self.document.engine_variables().filter(|(name, _)| names.contains(name));
-                let values: Vec<_> = variables.map(|(name, value)| (name.clone(), value.clone())).collect();
-                self.results.tasks.lines.push(machines.set_env(&forest.record, &values, progress).await?);
-            }
-            Task::AdvanceStream(gap) => self.advance_stream(gap, progress).await?,
-            Task::PinOperators => forest.pin_operators(&self.document, progress).await?,
-            Task::UpdateSshKeys(update) => {
-                self.results.tasks.lines.extend(ssh_keys::update_servers(forest, update, progress).await?);
-            }
-            Task::SwitchRoot => self.await_new_root(progress).await?,
-            Task::RotateShareAccounts => {
-                let mut outcomes = Vec::new();
-                // An unreachable node must not block the others.
-                for NodeProbeAddress { node, ip, .. } in &forest.nodes.targets {
-                    let result = machines.rotate_share_account(forest, node, progress).await;
-                    outcomes.push(NodeOutcome { node: node.clone(), address: Some(ip.to_string()), result });
-                }
-                self.results.add_outcomes(outcomes, NodeResultStatus::Pass)?;
-            }
-            Task::CheckBucket => {
-                let permissions = self.check_bucket(&self.document, false).await?;
-                if permissions.is_some_and(|permissions| !permissions.can_delete) {
-                    self.results.tasks.lines.push(format!(
-                        "note:     the nodes cannot delete backups, so run `morpheus backup delete {} --expired` from time to time",
-                        self.document.forest
-                    ));
-                }
-            }
-            Task::Restore(restore) => self.restore(restore, progress).await?,
-            Task::LockOut(node) => self.resume_lockout(node, progress).await?,
-            Task::Stop(_) => {
-                progress.set_status(forest.record.id.as_str(), "stopping");
-                let outcomes = machines.stop_all(&forest.record).await;
-                progress.clear();
-                self.results.add_outcomes(outcomes, NodeResultStatus::Stopped)?;
+            executor.results.add_outcomes(outcomes, NodeResultStatus::Pass)?;
+        }
+        Task::CheckBucket => {
+            let permissions = check_bucket(executor, &executor.document, false).await?;
+            if permissions.is_some_and(|permissions| !permissions.can_delete) {
+                executor.results.tasks.lines.push(format!(
+                    "note:     the nodes cannot delete backups, so run `morpheus backup delete {} --expired` from time to time",
+                    executor.document.forest
+                ));
             }
         }
-        Ok(())
-    }
-
-    /// Has a node test the bucket of `document`, if that has one. Returns its permissions unless the test `is_read_only`.
-    pub(super) async fn check_bucket(
-        &self,
-        document: &ForestDocument,
-        is_read_only: bool,
-    ) -> Result<Option<StoragePermissions>, CliError> {
-        let Some(bucket) = document.backup_bucket()? else { return Ok(None) };
-        let node = self.forest.select_working_node("test the bucket").await?;
-        let progress = &mut self.cx.ui.progress();
-        progress.set_status(node.as_str(), "testing the bucket");
-        let result = self.forest.call(&node, rpc::CheckBucket { bucket, is_read_only }, progress).await;
-        progress.clear();
-        result.map_err(|error| advise_on_bucket(error, document, self.options.spec_source.as_deref()))
-    }
-
-    /// Has one node change the streams, and waits until a client of any node that responds can reach them.
-    async fn apply_declarations(
-        &self,
-        removed: &[RemovedDeclaration],
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let forest = &self.forest;
-        let node = forest.select_working_node("apply the declared streams").await?;
-        let planned = comparison_request(&self.document, removed);
-        progress.set_status(node.as_str(), "applying the declared streams");
-        let request = rpc::ApplyDeclarations { planned, accepted: self.announced.clone() };
-        let refusals = forest.call(&node, request, progress).await?;
-        progress.clear();
-        self.require_no_refusals(&refusals, "the forest is running, and no stream was changed")?;
-        let reports = forest.nodes.targets.iter().zip(forest.health_reports().await);
-        let responding =
-            reports.filter(|(_, report)| report.as_ref().is_ok_and(|report| report.leader.is_some()));
-        let waits = responding.map(async |(target, _)| {
-            let request = rpc::AwaitDeclaredStreams(self.document.spec.clone().into());
-            forest.call(&target.node, request, &mut ProgressReporter::silent()).await
-        });
-        try_join_all(waits).await.map(drop)
-    }
-
-    /// Fails with all `refusals`, each at its position in the spec file, and with the `outcome` of the command.
-    pub(crate) fn require_no_refusals(
-        &self,
-        refusals: &[DeclarationRefusal],
-        outcome: &str,
-    ) -> Result<(), CliError> {
-        if refusals.is_empty() {
-            return Ok(());
+        Task::Restore(restore) => run_restore(executor, restore, progress).await?,
+        Task::LockOut(node) => resume_lockout(executor, node, progress).await?,
+        Task::Stop(_) => {
+            progress.set_status(forest.record.id.as_str(), "stopping");
+            let outcomes = machines.stop_all(&forest.record).await;
+            progress.clear();
+            executor.results.add_outcomes(outcomes, NodeResultStatus::Stopped)?;
         }
-        let locate =
-            |refusal: &DeclarationRefusal| Some(self.options.spec_source.as_ref()?.position(&refusal.path()));
-        let mut refusals =
-            Vec::from_iter(refusals.iter().map(|refusal| (locate(refusal), refusal.to_string())));
-        refusals.sort();
-        let lines = refusals.iter().map(|(position, refusal)| {
-            let position =
-                position.map(|(path, at)| format!("{}:{}:{}: ", path.display(), at.line, at.column));
-            format!("  {}{}", position.unwrap_or_default(), sanitize::line(refusal))
-        });
-        let lines = Vec::from_iter(lines).join("\n");
-        let message = format!("the declarations cannot be applied:\n{lines}\n{outcome}");
-        Err(CliError::with_remedy(Reason::DeclarationRefused, message))
     }
+    Ok(())
+}
 
-    async fn repair_replicas(
-        &mut self,
-        streams: &[String],
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let node = self.forest.select_working_node("repair the streams").await?;
-        let accept_data_loss = self.options.safety.accept_data_loss;
-        let request = rpc::VerifyStreams { streams: streams.to_vec(), repair: true, accept_data_loss };
-        let report = self.forest.call(&node, request, progress).await?;
-        let problem = verification_error(&report, &self.document.forest, true);
-        self.results.tasks.repairs = report.streams;
-        match problem {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
+/// Has a node test the bucket of `document`, if that has one. Returns its permissions unless the test `is_read_only`.
+pub(super) async fn check_bucket(
+    executor: &Executor<'_>,
+    document: &ForestDocument,
+    is_read_only: bool,
+) -> Result<Option<StoragePermissions>, CliError> {
+    let Some(bucket) = document.backup_bucket()? else { return Ok(None) };
+    let node = executor.forest.select_working_node("test the bucket").await?;
+    let progress = &mut executor.cx.ui.progress();
+    progress.set_status(node.as_str(), "testing the bucket");
+    let result = executor.forest.call(&node, rpc::CheckBucket { bucket, is_read_only }, progress).await;
+    progress.clear();
+    result.map_err(|error| advise_on_bucket(error, document, executor.options.spec_source.as_deref()))
+}
+
+/// Has one node change the streams, and waits until a client of any node that responds can reach them.
+async fn apply_declarations(
+    executor: &Executor<'_>,
+    removed: &[RemovedDeclaration],
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let forest = &executor.forest;
+    let node = forest.select_working_node("apply the declared streams").await?;
+    let planned = comparison_request(&executor.document, removed);
+    progress.set_status(node.as_str(), "applying the declared streams");
+    let request = rpc::ApplyDeclarations { planned, accepted: executor.announced.clone() };
+    let refusals = forest.call(&node, request, progress).await?;
+    progress.clear();
+    require_no_refusals(executor, &refusals, "the forest is running, and no stream was changed")?;
+    let reports = forest.nodes.targets.iter().zip(forest.health_reports().await);
+    let responding =
+        reports.filter(|(_, report)| report.as_ref().is_ok_and(|report| report.leader.is_some()));
+    let waits = responding.map(async |(target, _)| {
+        let request = rpc::AwaitDeclaredStreams(executor.document.spec.clone().into());
+        forest.call(&target.node, request, &mut ProgressReporter::silent()).await
+    });
+    try_join_all(waits).await.map(drop)
+}
+
+/// Fails with all `refusals`, each at its position in the spec file, and with the `outcome` of the command.
+pub(crate) fn require_no_refusals(
+    executor: &Executor<'_>,
+    refusals: &[DeclarationRefusal],
+    outcome: &str,
+) -> Result<(), CliError> {
+    if refusals.is_empty() {
+        return Ok(());
+    }
+    let locate =
+        |refusal: &DeclarationRefusal| Some(executor.options.spec_source.as_ref()?.position(&refusal.path()));
+    let mut refusals = Vec::from_iter(refusals.iter().map(|refusal| (locate(refusal), refusal.to_string())));
+    refusals.sort();
+    let lines = refusals.iter().map(|(position, refusal)| {
+        let position = position.map(|(path, at)| format!("{}:{}:{}: ", path.display(), at.line, at.column));
+        format!("  {}{}", position.unwrap_or_default(), sanitize::line(refusal))
+    });
+    let lines = Vec::from_iter(lines).join("\n");
+    let message = format!("the declarations cannot be applied:\n{lines}\n{outcome}");
+    Err(CliError::with_remedy(Reason::DeclarationRefused, message))
+}
+
+async fn repair_replicas(
+    executor: &mut Executor<'_>,
+    streams: &[String],
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let node = executor.forest.select_working_node("repair the streams").await?;
+    let accept_data_loss = executor.options.safety.accept_data_loss;
+    let request = rpc::VerifyStreams { streams: streams.to_vec(), repair: true, accept_data_loss };
+    let report = executor.forest.call(&node, request, progress).await?;
+    let problem = verification_error(&report, &executor.document.forest, true);
+    executor.results.tasks.repairs = report.streams;
+    match problem {
+        Some(error) => Err(error),
+        None => Ok(()),
     }
 }
 

@@ -27,6 +27,7 @@ use crate::commands::change::Change;
 use crate::config::{UploadGuard, operator_key};
 use crate::error::CliError;
 use crate::execute::binaries::inspect_new_binaries;
+use crate::execute::preflight::order_machines;
 use crate::execute::{ExecutionOptions, Executor, server_options};
 use crate::machines::Provider;
 use crate::machines::context::CliCommandContext;
@@ -210,7 +211,7 @@ impl<'a> Change<'a> {
 
         // A mistake in the command is reported before any problem of a machine, such as a port that is in use. A binary of
         // the wrong kind comes first, because it may be the cause of that mistake.
-        let quote = match self.executor.order_machines(document, &nodes, &self.registry).await {
+        let quote = match order_machines(&mut self.executor, document, &nodes, &self.registry).await {
             Ok(quote) => quote,
             Err(error) if error.reason == Reason::BinaryKind => return Err(error),
             Err(error) => return Err(mistake.unwrap_or(error)),

@@ -9,6 +9,7 @@ use forest_core::rpc::Restart;
 use forest_core::spec::server_config::ServerConfigState;
 
 use crate::error::CliError;
+use crate::execute::roll::restart_options;
 use crate::execute::{Executor, OperationError};
 use crate::observe::state::is_engine_running;
 use crate::plan::RollingChange;
@@ -60,67 +61,65 @@ impl DeploymentState {
     }
 }
 
-impl Executor<'_> {
-    /// Waits until NimsForest is operational with the signed files and variables. It is restarted only if it has others.
-    pub(super) async fn load_engine_files(
-        &self,
-        roll: &RollingChange,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), OperationError> {
-        let state_of =
-            |reports: &[&HealthReport]| DeploymentState::of(reports, self.document.counter, roll.is_rollback);
+/// Waits until NimsForest is operational with the signed files and variables. It is restarted only if it has others.
+pub(super) async fn load_engine_files(
+    executor: &Executor<'_>,
+    roll: &RollingChange,
+    progress: &mut ProgressReporter,
+) -> Result<(), OperationError> {
+    let state_of =
+        |reports: &[&HealthReport]| DeploymentState::of(reports, executor.document.counter, roll.is_rollback);
 
-        let mut restarted = Vec::new();
-        loop {
-            let wait = self.forest.await_reports(self.restart_timeout(), |reports| {
-                let state = state_of(reports);
-                match &state {
-                    DeploymentState::Operational(_) | DeploymentState::Failed(..) => return Break(state),
-                    DeploymentState::Outdated(node) if !restarted.contains(node) => return Break(state),
-                    DeploymentState::Starting(node, cause) => {
-                        progress.set_wait(node.as_str(), WaitKind::Normal, cause);
-                    }
-                    DeploymentState::Undelivered(node) | DeploymentState::Outdated(node) => {
-                        progress.set_status(node.as_str(), "loading the files");
-                    }
-                    DeploymentState::Moving => {}
-                }
-                Continue(state)
-            });
-
-            match wait.await {
-                DeploymentState::Operational(node) => {
-                    progress.finish(node.as_str(), "NimsForest is operational");
-                    return Ok(());
-                }
-                DeploymentState::Failed(node, cause) | DeploymentState::Starting(node, cause) => {
-                    return Err(failed_start_error(&node, &cause));
-                }
-                DeploymentState::Outdated(node) if !restarted.contains(&node) => {
-                    let request = Restart(self.restart_options(roll));
-                    if let Err(error) = self.forest.call(&node, request, progress).await {
-                        // Once the old process is gone, the reports tell better than this node's agent whether the files
-                        // are to blame.
-                        let reports = self.forest.health_reports().await;
-                        let state = state_of(&Vec::from_iter(reports.iter().flatten()));
-                        if matches!(state, DeploymentState::Outdated(_)) {
-                            return Err(error.into());
-                        }
-                    }
-                    restarted.push(node);
+    let mut restarted = Vec::new();
+    loop {
+        let wait = executor.forest.await_reports(executor.restart_timeout(), |reports| {
+            let state = state_of(reports);
+            match &state {
+                DeploymentState::Operational(_) | DeploymentState::Failed(..) => return Break(state),
+                DeploymentState::Outdated(node) if !restarted.contains(node) => return Break(state),
+                DeploymentState::Starting(node, cause) => {
+                    progress.set_wait(node.as_str(), WaitKind::Normal, cause);
                 }
                 DeploymentState::Undelivered(node) | DeploymentState::Outdated(node) => {
-                    let message = format!("{node} has not loaded the signed files");
-                    return Err(CliError::new(Reason::NotHealthy, message)
-                        .or_next("run `morpheus doctor FOREST`")
-                        .into());
+                    progress.set_status(node.as_str(), "loading the files");
                 }
-                DeploymentState::Moving => {
-                    let message = "no node has started NimsForest";
-                    return Err(OperationError::Harmful(
-                        CliError::new(Reason::NotHealthy, message).or_next("run `morpheus doctor FOREST`"),
-                    ));
+                DeploymentState::Moving => {}
+            }
+            Continue(state)
+        });
+
+        match wait.await {
+            DeploymentState::Operational(node) => {
+                progress.finish(node.as_str(), "NimsForest is operational");
+                return Ok(());
+            }
+            DeploymentState::Failed(node, cause) | DeploymentState::Starting(node, cause) => {
+                return Err(failed_start_error(&node, &cause));
+            }
+            DeploymentState::Outdated(node) if !restarted.contains(&node) => {
+                let request = Restart(restart_options(executor, roll));
+                if let Err(error) = executor.forest.call(&node, request, progress).await {
+                    // Once the old process is gone, the reports tell better than this node's agent whether the files
+                    // are to blame.
+                    let reports = executor.forest.health_reports().await;
+                    let state = state_of(&Vec::from_iter(reports.iter().flatten()));
+                    if matches!(state, DeploymentState::Outdated(_)) {
+                        return Err(error.into());
+                    }
                 }
+                restarted.push(node);
+            }
+            DeploymentState::Undelivered(node) | DeploymentState::Outdated(node) => {
+                let message = format!("{node} has not loaded the signed files");
+                return Err(CliError::new(Reason::NotHealthy, message)
+                    .or_next("run `morpheus doctor FOREST`")
+                    .into());
+            }
+            DeploymentState::Moving => {
+                let message = "no node has started NimsForest";
+                return Err(OperationError::Harmful(
+                    CliError::new(Reason::NotHealthy, message).or_next("run `morpheus doctor FOREST`"),
+                ));
             }
         }
     }

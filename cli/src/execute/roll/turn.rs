@@ -12,6 +12,10 @@ use forest_core::spec::server_config::ServerConfigState;
 use tokio::time::Instant;
 
 use crate::error::CliError;
+use crate::execute::binaries::stage_upgrade;
+use crate::execute::roll::engine_files::load_engine_files;
+use crate::execute::roll::reboot::reboot;
+use crate::execute::roll::{require_quorum_without, restart_options};
 use crate::execute::{Executor, OperationError};
 use crate::observe::members::MemberWait;
 use crate::observe::node_progress::NodeProgressWatch;
@@ -62,7 +66,7 @@ impl<'a> NodeTurn<'a> {
         turn.before = turn.report(executor).await;
         let stops_server = roll.restarted.contains(node) && !turn.was_down();
         if stops_server {
-            executor.require_quorum_without(node, roll).await?;
+            require_quorum_without(executor, node, roll).await?;
         }
         if stops_server && !roll.is_rollback {
             // An earlier turn, of this command or of another, may not have been checked or may have failed. Two
@@ -98,16 +102,16 @@ impl<'a> NodeTurn<'a> {
             match (&self.roll.change, &executor.forest.record.binaries) {
                 (NodeChange::Restart, _) => self.restart(executor, progress).await,
                 (NodeChange::Reboot(boots), _) => {
-                    Ok(executor.reboot(self.node(), &boots[self.node()], self.roll, progress).await?)
+                    Ok(reboot(executor, self.node(), &boots[self.node()], self.roll, progress).await?)
                 }
                 (NodeChange::ServerConfig { .. }, _) => self.load_server_config(executor, progress).await,
-                (NodeChange::EngineFiles(_), _) => executor.load_engine_files(self.roll, progress).await,
+                (NodeChange::EngineFiles(_), _) => load_engine_files(executor, self.roll, progress).await,
                 (NodeChange::Binaries(upgrade), Some(binaries)) => {
                     let install = async {
                         let node = self.node();
-                        let request = executor
-                            .stage_upgrade(node, self.roll, upgrade.roles, binaries, progress)
-                            .await?;
+                        let request =
+                            stage_upgrade(executor, node, self.roll, upgrade.roles, binaries, progress)
+                                .await?;
                         executor.forest.call(node, request, progress).await
                     };
                     self.classify(executor, install.await).await
@@ -209,7 +213,7 @@ impl<'a> NodeTurn<'a> {
         executor: &Executor<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
-        let request = rpc::Restart(executor.restart_options(self.roll));
+        let request = rpc::Restart(restart_options(executor, self.roll));
         self.classify(executor, executor.forest.call(self.node(), request, progress).await.map(drop)).await
     }
 

@@ -23,6 +23,7 @@ use crate::args::GlobalArgs;
 use crate::commands::change::Change;
 use crate::commands::repair::RepairForestArgs;
 use crate::error::CliError;
+use crate::execute::revoke::lock_out;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::{EnvironmentVariables, OPERATOR_KEY_VARIABLE};
 use crate::machines::Provider;
@@ -131,7 +132,7 @@ impl Device {
             let reading = others.read_document(SilentAgents::AskMachinesExcept(id)).await?;
             let document = opened.provider.registry_client().read_unsealed(&FOREST)?;
             let mut executor = Executor::new(cx, others, document, ExecutionOptions::default());
-            executor.lock_out(id, &reading, &PlanSummary::default()).await?;
+            lock_out(&mut executor, id, &reading, &PlanSummary::default()).await?;
             Ok(CliCommandResult::new(&(), ""))
         })
     }

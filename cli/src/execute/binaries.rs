@@ -25,6 +25,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::plan::{BinaryRoles, RollingChange};
 use crate::record::ForestRecord;
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
+use crate::transport::StagingArea;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 
@@ -126,24 +127,35 @@ pub(super) async fn stage_upgrade(
 
     let transport = executor.forest.access(node).await?;
     let area = transport.staging_area();
-    let mut stage =
-        async |role, artifact: &ShareArtifactRef| -> Result<BinaryDownloadUrlAndDigest, CliError> {
-            if !area.has(artifact).await? {
-                if !cache.contains(artifact) && !provider.machines.find_artifact(record, artifact).await? {
-                    return Err(missing_binary_error(record, role, artifact, &cache));
-                }
-                cache.stage(artifact, area, progress).await?;
-            }
-            artifact.to_download(&area.path_on_node())
-        };
 
     let restart = restart_options(executor, roll);
     let mut request = Upgrade { agent: None, engine: None, restart, dry_run: false };
     if roles.agent {
-        request.agent = Some(stage(NodeBinaryKind::Agent, &binaries.agent).await?);
+        let role = NodeBinaryKind::Agent;
+        request.agent = Some(stage(&executor.forest, &cache, area, role, &binaries.agent, progress).await?);
     }
     if roles.engine {
-        request.engine = Some(stage(NodeBinaryKind::Engine(binaries.engine_kind), &binaries.engine).await?);
+        let role = NodeBinaryKind::Engine(binaries.engine_kind);
+        request.engine = Some(stage(&executor.forest, &cache, area, role, &binaries.engine, progress).await?);
     }
     Ok(request)
+}
+
+/// Copies `artifact` to `area` unless it is there, and returns where the node finds it.
+async fn stage(
+    forest: &LocatedForest<'_>,
+    cache: &ArtifactCache,
+    area: &dyn StagingArea,
+    role: NodeBinaryKind,
+    artifact: &ShareArtifactRef,
+    progress: &mut ProgressReporter,
+) -> Result<BinaryDownloadUrlAndDigest, CliError> {
+    let LocatedForest { provider, record, .. } = forest;
+    if !area.has(artifact).await? {
+        if !cache.contains(artifact) && !provider.machines.find_artifact(record, artifact).await? {
+            return Err(missing_binary_error(record, role, artifact, cache));
+        }
+        cache.stage(artifact, area, progress).await?;
+    }
+    artifact.to_download(&area.path_on_node())
 }

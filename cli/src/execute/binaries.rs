@@ -18,7 +18,6 @@ use crate::binaries::set::{BinaryWithSource, NodeBinarySet, TargetPlatform};
 use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
 use crate::execute::Executor;
-use crate::execute::roll::restart_options;
 use crate::machines::Provider;
 use crate::machines::binary_selection::{missing_binary_error, unsigned_binaries_error};
 use crate::machines::discovery::LocatedForest;
@@ -128,7 +127,7 @@ pub(super) async fn stage_upgrade(
     let transport = executor.forest.access(node).await?;
     let area = transport.staging_area();
 
-    let restart = restart_options(executor, roll);
+    let restart = executor.restart_options(roll);
     let mut request = Upgrade { agent: None, engine: None, restart, dry_run: false };
     if roles.agent {
         let role = NodeBinaryKind::Agent;

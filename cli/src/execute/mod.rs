@@ -18,6 +18,7 @@
 pub(crate) mod acknowledge;
 mod balance;
 pub(crate) mod binaries;
+mod bucket;
 mod client_addresses;
 mod commit;
 mod data_guard;
@@ -55,6 +56,7 @@ use std::time::Duration;
 use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
+use forest_core::rpc::RestartOptions;
 use forest_core::signed_document::{ForestDocument, OperationOutcome, TrustedDocument};
 use forest_core::spec::AuthorizedKey;
 use forest_core::streams::data_guard::DataGuard;
@@ -444,6 +446,15 @@ impl<'a> Executor<'a> {
 
     fn restart_timeout(&self) -> Duration {
         self.options.timeout.unwrap_or(self.forest.provider.restart_timeout())
+    }
+
+    fn restart_options(&self, roll: &RollingChange) -> RestartOptions {
+        RestartOptions {
+            wait: self.restart_timeout(),
+            accept_data_loss: self.options.safety.accept_data_loss,
+            allow_downgrade: matches!(&roll.change, NodeChange::Binaries(upgrade) if upgrade.allow_downgrade),
+            is_rollback: roll.is_rollback,
+        }
     }
 
     fn share(&self) -> &'a RegistryClient {

@@ -19,7 +19,6 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::HealthCheckName;
 use forest_core::nats::meta_voters::MetaVoters;
-use forest_core::rpc::RestartOptions;
 use futures::future::try_join_all;
 
 use crate::error::CliError;
@@ -93,15 +92,6 @@ async fn check_turns(
         executor.report_node(turn.node(), NodeResultStatus::Pass);
     }
     Ok(())
-}
-
-pub(super) fn restart_options(executor: &Executor<'_>, roll: &RollingChange) -> RestartOptions {
-    RestartOptions {
-        wait: executor.restart_timeout(),
-        accept_data_loss: executor.options.safety.accept_data_loss,
-        allow_downgrade: matches!(&roll.change, NodeChange::Binaries(upgrade) if upgrade.allow_downgrade),
-        is_rollback: roll.is_rollback,
-    }
 }
 
 /// Fails with `not_healthy` if the restart of `node` would cost the quorum, because other nodes are down.

@@ -4,20 +4,18 @@ use std::time::Duration;
 
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
-use forest_core::backup::StoragePermissions;
-use forest_core::diagnosis::suggested_command::quote_if_needed;
 use forest_core::output::PromoteOutput;
 use forest_core::rpc;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
-use forest_core::spec::{BackupSpec, MachineProviderKind};
+use forest_core::spec::MachineProviderKind;
 use forest_core::streams::BalancePlan;
 use forest_core::streams::declared::{DeclarationRefusal, RemovedDeclaration};
 use forest_core::streams::restore::RestoreReport;
 use forest_core::streams::verification::{StreamVerification, VerificationOutcome, VerificationReport};
 use futures::future::try_join_all;
 
-use crate::config::SpecSource;
 use crate::error::CliError;
+use crate::execute::bucket::check_bucket;
 use crate::execute::restore::{check_restore, run_restore};
 use crate::execute::revoke::resume_lockout;
 use crate::execute::rotation::{ClientCaBundleReport, await_new_root};
@@ -155,21 +153,6 @@ pub(super) async fn run_task(
     Ok(())
 }
 
-/// Has a node test the bucket of `document`, if that has one. Returns its permissions unless the test `is_read_only`.
-pub(super) async fn check_bucket(
-    executor: &Executor<'_>,
-    document: &ForestDocument,
-    is_read_only: bool,
-) -> Result<Option<StoragePermissions>, CliError> {
-    let Some(bucket) = document.backup_bucket()? else { return Ok(None) };
-    let node = executor.forest.select_working_node("test the bucket").await?;
-    let progress = &mut executor.cx.ui.progress();
-    progress.set_status(node.as_str(), "testing the bucket");
-    let result = executor.forest.call(&node, rpc::CheckBucket { bucket, is_read_only }, progress).await;
-    progress.clear();
-    result.map_err(|error| advise_on_bucket(error, document, executor.options.spec_source.as_deref()))
-}
-
 /// Has one node change the streams, and waits until a client of any node that responds can reach them.
 async fn apply_declarations(
     executor: &Executor<'_>,
@@ -231,28 +214,6 @@ async fn repair_replicas(
         Some(error) => Err(error),
         None => Ok(()),
     }
-}
-
-/// Returns the `error` of a test of the bucket of `document`, with its next step. A repair would test the signed
-/// settings again, because only `apply` reads the file and the variables.
-fn advise_on_bucket(error: CliError, document: &ForestDocument, source: Option<&SpecSource>) -> CliError {
-    let variables = document.spec.backup.as_ref().and_then(BackupSpec::credential_variables);
-    let correction = match (error.reason, variables) {
-        (Reason::BackupDenied, Some([id, secret])) => {
-            format!("correct the variables {id} and {secret}, or the permissions of that key")
-        }
-        (Reason::BackupStorage, _) => {
-            "correct the bucket or its endpoint under `backup` in the spec, or let the nodes reach it"
-                .to_owned()
-        }
-        _ => return error,
-    };
-
-    let file = match source {
-        Some(source) => quote_if_needed(&source.path().to_string_lossy()),
-        None => "FILE".to_owned(),
-    };
-    error.with_next(format!("{correction}, and then run `morpheus apply -f {file}`"))
 }
 
 impl ExecutionResults {

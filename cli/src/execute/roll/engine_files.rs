@@ -9,7 +9,6 @@ use forest_core::rpc::Restart;
 use forest_core::spec::server_config::ServerConfigState;
 
 use crate::error::CliError;
-use crate::execute::roll::restart_options;
 use crate::execute::{Executor, OperationError};
 use crate::observe::state::is_engine_running;
 use crate::plan::RollingChange;
@@ -97,7 +96,7 @@ pub(super) async fn load_engine_files(
                 return Err(failed_start_error(&node, &cause));
             }
             DeploymentState::Outdated(node) if !restarted.contains(&node) => {
-                let request = Restart(restart_options(executor, roll));
+                let request = Restart(executor.restart_options(roll));
                 if let Err(error) = executor.forest.call(&node, request, progress).await {
                     // Once the old process is gone, the reports tell better than this node's agent whether the files
                     // are to blame.

@@ -8,7 +8,6 @@ use forest_core::rpc;
 
 use crate::error::CliError;
 use crate::execute::Executor;
-use crate::execute::roll::restart_options;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::plan::RollingChange;
 use crate::ui::progress::ProgressReporter;
@@ -34,7 +33,7 @@ pub(super) async fn reboot(
         return Ok(());
     }
 
-    forest.call(node, rpc::PrepareReboot(restart_options(executor, roll)), progress).await?;
+    forest.call(node, rpc::PrepareReboot(executor.restart_options(roll)), progress).await?;
     // The lock cannot be renewed while its share is down. No other command can sign anything on it then either.
     if executor.document.share_host().is_ok_and(|host| host == node) {
         executor.cx.lock.release();

@@ -15,7 +15,7 @@ use crate::error::CliError;
 use crate::execute::binaries::stage_upgrade;
 use crate::execute::roll::engine_files::load_engine_files;
 use crate::execute::roll::reboot::reboot;
-use crate::execute::roll::{require_quorum_without, restart_options};
+use crate::execute::roll::require_quorum_without;
 use crate::execute::{Executor, OperationError};
 use crate::observe::members::MemberWait;
 use crate::observe::node_progress::NodeProgressWatch;
@@ -213,7 +213,7 @@ impl<'a> NodeTurn<'a> {
         executor: &Executor<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
-        let request = rpc::Restart(restart_options(executor, self.roll));
+        let request = rpc::Restart(executor.restart_options(self.roll));
         self.classify(executor, executor.forest.call(self.node(), request, progress).await.map(drop)).await
     }
 

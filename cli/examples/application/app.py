@@ -9,6 +9,7 @@
 # @end
 
 import asyncio
+import logging
 # @line password: import os
 import random
 import socket
@@ -50,6 +51,8 @@ class FailoverTransport(nats.aio.client.TcpTransport):
 nats.aio.client.TcpTransport = FailoverTransport
 # Otherwise asyncio waits 30 seconds for a dead server before the client can try another.
 asyncio.constants.SSL_SHUTDOWN_TIMEOUT = 1
+# Python 3.11 logs this harmless warning when a connection that was upgraded to TLS closes.
+logging.getLogger("asyncio").addFilter(lambda record: "true from eof_received()" not in record.getMessage())
 
 
 async def connect(servers=SERVERS, **options):

@@ -251,7 +251,22 @@ impl<'a> LocatedForest<'a> {
 
     /// Returns the unverified copy of `node`, or `None` if it has none or does not respond.
     pub(crate) async fn export_document(&self, node: &NodeId) -> Option<SignedForestDocument> {
-        tokio::time::timeout(EXPORT_TIMEOUT, self.query_machine(node, ExportDocument)).await.ok()?.ok()?
+        self.try_export_document(node).await.ok()?
+    }
+
+    /// Returns the unverified copy of `node`, or `None` if it has none.
+    ///
+    /// # Errors
+    /// Fails like [`Transport::send`], or with `agent_unreachable` if the node does not respond in time.
+    pub(crate) async fn try_export_document(
+        &self,
+        node: &NodeId,
+    ) -> Result<Option<SignedForestDocument>, CliError> {
+        let request = self.query_machine(node, ExportDocument);
+        tokio::time::timeout(EXPORT_TIMEOUT, request).await.unwrap_or_else(|_| {
+            let message = format!("{node} did not respond within {} s", EXPORT_TIMEOUT.as_secs());
+            Err(CliError::with_remedy(Reason::AgentUnreachable, message))
+        })
     }
 
     async fn with_query_timeout<T>(

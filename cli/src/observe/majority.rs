@@ -24,6 +24,8 @@ pub(crate) struct DocumentReading {
     confirmed: BTreeMap<NodeId, DocumentSummary>,
     /// The nodes that report any other. They count as silent, because a node can claim anything.
     pub(super) unverified: BTreeMap<NodeId, DocumentSummary>,
+    /// Why a node or the share was not accessible, if the reading [is contradicted](Self::is_contradicted).
+    pub(super) access_failure: Option<CliError>,
 }
 
 impl DocumentReading {
@@ -77,6 +79,7 @@ impl DocumentReading {
             current: current.clone(),
             confirmed,
             unverified,
+            access_failure: None,
         }
     }
 
@@ -143,6 +146,19 @@ impl DocumentReading {
                 "this machine cannot fetch or verify the signed document of {}; nothing was changed",
                 format_node_list(&Vec::from_iter(self.unverified.keys()))
             );
+
+            // Without access, nothing shows that the files on the share are at fault.
+            if let Some(failure) = &self.access_failure {
+                let next = format!(
+                    "ask another operator whether this machine's ssh key or operator key was removed; otherwise \
+                     restore the connection, and if the forest has a new operator, run {}",
+                    self.trust_advice()
+                );
+                return Err(CliError::new(Reason::OperatorKey, message)
+                    .with_note(&failure.message)
+                    .with_next(next));
+            }
+
             let next = format!(
                 "run `sudo forest-agent pin` on a node to see its keys, then {}; if this error remains, delete \
                  secrets/.{id}.signed.last-good.json and secrets/{id}.signed.json from the share, so that the nodes \

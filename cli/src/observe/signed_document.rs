@@ -97,8 +97,9 @@ impl LocatedForest<'_> {
         }
 
         // A fetched document may list further members. No node is asked twice.
+        let mut access_failure = None;
         loop {
-            let reading = DocumentReading::new(&own, &fetched, &stored);
+            let mut reading = DocumentReading::new(&own, &fetched, &stored);
             let known = reading.current.content();
             // A forged record in the registry can lead to the machines of another forest, which endorse nobody.
             if deployment::require_same_forest(known, &self.record).is_ok() {
@@ -118,12 +119,25 @@ impl LocatedForest<'_> {
             wanted.retain(|node| !asked.contains(*node));
             if wanted.is_empty() {
                 share.replace_own_copy(&own, &reading.current)?;
+                if reading.is_contradicted() {
+                    reading.access_failure = access_failure.or_else(|| share.outage());
+                }
                 return Ok(reading);
             }
 
             asked.extend(wanted.iter().copied().cloned());
-            let files = join_all(wanted.iter().map(|node| self.export_document(node))).await;
+            let files = join_all(wanted.iter().map(|node| self.try_export_document(node))).await;
             for (node, file) in wanted.into_iter().zip(files) {
+                let file = match file {
+                    Ok(file) => file,
+                    Err(error) => {
+                        if matches!(error.reason, Reason::SshFailed | Reason::AgentUnreachable) {
+                            access_failure = access_failure.or(Some(error));
+                        }
+                        continue;
+                    }
+                };
+
                 let Some(Ok(claimed)) = file.map(TrustedDocument::from_own_copy) else { continue };
                 stored.insert(node.clone(), claimed.summary());
                 fetched.extend(share.verify_rival(known, claimed.file()));

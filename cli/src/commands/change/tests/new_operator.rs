@@ -151,3 +151,16 @@ fn founder_that_a_new_operator_has_revoked_cannot_become_a_majority_by_replaying
 
     assert_eq!(laptop.own_copy(), *revocation.file());
 }
+
+#[test]
+fn failure_to_fetch_a_newer_document_names_its_cause_and_advises_no_deletion() {
+    let (mut laptop, start) = laptop_and_forest();
+    laptop.has_ssh = false;
+    let forest =
+        start.clone().with_stored(by_new_operator(&start, |_| ()), &[1, 2, 3]).with_document_of(&start);
+
+    let error = set_variable(&laptop, &forest, "AFTER").result.unwrap_err();
+
+    assert!(error.message.contains("connection timed out"), "{error}");
+    assert!(!error.next_step().unwrap().contains("delete"), "{error}");
+}

@@ -87,7 +87,8 @@ impl ConnectToForestCommandArgs {
         forest.host(&target.node)?;
         let tunnel_use = if cx.ui.is_machine_readable() { TunnelUse::Print } else { TunnelUse::Run };
         let forward = format!("{address}:127.0.0.1:4222");
-        let Some(tunnel) = forest.access(&target.node).await?.tunnel_command(&forward, tunnel_use) else {
+        let transport = forest.access(&target.node).await?;
+        let Some(tunnel) = transport.tunnel_command(&forward, tunnel_use) else {
             if self.port.is_some() {
                 let message = format!(
                     "--port does not apply to forest {}: it runs on this machine, so clients connect \
@@ -114,7 +115,9 @@ impl ConnectToForestCommandArgs {
             let message = format!("local port {} is already in use", address.port());
             return Err(CliError::new(Reason::PortTaken, message).with_next("choose another with --port"));
         }
-        run_tunnel(tunnel, &target, address, cx.ui).await?;
+        run_tunnel(tunnel, &target, address, cx.ui)
+            .await
+            .map_err(|error| transport.advise_on_login(error))?;
         Ok(CliCommandResult::streamed())
     }
 

@@ -67,5 +67,9 @@ pub(crate) async fn stream_redacted_logs(
     if has_raw_logs {
         return log_files::stream_files(files, query, &mut on_raw_line).await;
     }
-    journal::stream_journals(journals.into_iter(), &mut on_raw_line).await
+
+    let result = journal::stream_journals(journals.into_iter(), &mut on_raw_line).await;
+    // The advice is the same for every node of a forest.
+    let Some(transport) = transports.iter().flatten().next() else { return result };
+    result.map_err(|error| transport.advise_on_login(error))
 }

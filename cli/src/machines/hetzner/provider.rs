@@ -344,7 +344,11 @@ impl Transport for CloudTransport<'_> {
         progress: &mut ProgressReporter,
     ) -> Result<Vec<u8>, CliError> {
         let result = run_agent(self.rpc_command(), label, request, files, progress).await;
-        result.map_err(|error| self.provider.advise_on_login(&self.forest, error))
+        result.map_err(|error| self.advise_on_login(error))
+    }
+
+    fn advise_on_login(&self, error: CliError) -> CliError {
+        self.provider.advise_on_login(&self.forest, error)
     }
 
     fn session_command(&self, session: NodeSession<'_>) -> Command {

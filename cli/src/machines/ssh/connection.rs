@@ -157,11 +157,14 @@ impl SshConnection {
             self.target.destination,
             if printed.is_empty() { "the host printed nothing" } else { &printed }
         );
-        let next = format!(
+        let mut next = format!(
             "make sure that this works without a prompt: ssh {}{host} {}true",
             port.map(|port| format!("-p {port} ")).unwrap_or_default(),
             if printed.contains("sudo") { "sudo -n " } else { "" }
         );
+        if printed.contains("Host key verification failed") {
+            next.insert_str(0, "log in to each machine once to check its host key, and ");
+        }
         CliError::new(Reason::SshFailed, message).with_next(next)
     }
 

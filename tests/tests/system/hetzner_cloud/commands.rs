@@ -170,7 +170,7 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
     assert!(!cli.path("ssh.log").exists(), "connect --json should not run ssh");
     let refused = ssh(&["connect", "grove", "grove-node-2"]).assert_exit_code(1);
     assert!(
-        refused.stderr.contains("Permission denied") && refused.stderr.contains("morpheus config check ssh"),
+        refused.stderr.contains("Permission denied") && refused.stderr.contains("hetzner.ssh_keys"),
         "{refused:?}"
     );
     assert!(

@@ -10,6 +10,7 @@ pub(super) mod verify;
 use clap::Subcommand;
 use forest_core::backup::BackupSummary;
 use forest_core::diagnosis::suggested_command::fill_placeholder;
+use forest_core::signed_document::ForestDocument;
 
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess};
@@ -82,4 +83,11 @@ fn omission_lines(backup: &BackupSummary) -> impl Iterator<Item = String> {
         lines.push("warning:  the backup was taken while the forest was partly restored".to_owned());
     }
     lines.into_iter()
+}
+
+/// Returns a command that backs up the forest. A built-in share holds no backups, so it may need a directory.
+pub(super) fn create_command(document: &ForestDocument) -> String {
+    let has_target = document.share.is_none() || document.bucket_credentials.is_some();
+    let to = if has_target { "" } else { " --to DIRECTORY" };
+    format!("morpheus backup create {}{to}", document.forest)
 }

@@ -393,8 +393,8 @@ impl ForestOperatorCommand {
         match self {
             Self::Add { .. } => lines.push(format!(
                 "next:     the new operator runs `morpheus auth operator trust FILE KEY` with the spec file and this machine's key\n\
-                 next:     run `morpheus backup create {}`, because they cannot read earlier backups",
-                document.forest
+                 next:     run `{}`, because they cannot read earlier backups",
+                super::backup::create_command(document)
             )),
             Self::Remove { .. } => {
                 output.exposed = exposure::list(document, FormerInsider::Operator);

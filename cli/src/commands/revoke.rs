@@ -134,10 +134,9 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     if report.has_succeeded() && safety.accept_data_loss {
         next_steps.extend(advise_on_losses(&executor, began_at).await);
     }
-    let has_backup_target =
-        executor.document.share.is_none() || executor.document.bucket_credentials.is_some();
-    let to = if has_backup_target { "" } else { " --to DIRECTORY" };
-    next_steps.push(format!("Restoring a backup that {node} has made needs --accept-revoked, so run `morpheus backup create {id}{to}`."));
+    let backup = super::backup::create_command(&executor.document);
+    next_steps
+        .push(format!("Restoring a backup that {node} has made needs --accept-revoked, so run `{backup}`."));
     if report.has_succeeded() && record.members.contains(node) {
         let grow = advise_growth(provider, id, 1);
         next_steps.push(format!("Replace {node} before you restart anything: {grow}."));

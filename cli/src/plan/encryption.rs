@@ -39,7 +39,8 @@ pub(super) fn require_no_streams(forest: &str, inventory: &StreamInventory) -> R
         let next = format!(
             "plant a new forest with the key, stop the publishers, run `morpheus backup create {forest}`, and then \
              run `morpheus backup restore NEW --from {forest}/latest`, with --overwrite if the spec declares \
-             streams; clients will need the new forest's CA and user keys"
+             streams; with a built-in share and no bucket, pass a directory to --to and --from; \
+             clients will need the new forest's CA and user keys"
         );
         return Err(CliError::new(Reason::NotSupported, message).with_next(next));
     }

@@ -303,11 +303,16 @@ fn render_backups(backups: &RecentBackups, context: SectionContext<'_>) -> Secti
     let forest = &page_data.forest;
     let reports: Vec<_> = reports(&page_data.probes).collect();
     let schedule = reports.iter().find_map(|report| report.backup.as_ref());
+    let create = match &page_data.document {
+        Some(document) => crate::commands::backup::create_command(document),
+        None => format!("morpheus backup create {forest}"),
+    };
+
     let body = html! {
         (render_table(&BACKUP_COLUMNS, backups.readable.iter().map(|backup| backup_cells(backup, now))))
         @for (id, error) in &backups.unreadable { (messages.render_notice(StatusTone::Warn, &format!("Backup {id} is not usable: {error}"))) }
         @if backups.total == 0 {
-            p .empty { (messages.render("The forest has no backup. To create one, run `morpheus backup create FOREST`")) }
+            p .empty { (messages.render(&format!("The forest has no backup. To create one, run `{create}`"))) }
         } @else if backups.total > backups.readable.len() + backups.unreadable.len() {
             (messages.render_notice(StatusTone::Info, &format!("To list the older ones, run `morpheus backup list {forest}`")))
         }

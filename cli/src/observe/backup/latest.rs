@@ -129,7 +129,8 @@ fn no_backup_error(repository: &BackupRepository, skipped: &[SkippedBackup]) -> 
     }
     let message = format!("there are no backups in {}", repository.display_path(""));
     let next = format!(
-        "pass a directory or an s3:// URL with --from, or take one with `morpheus backup create {}`",
+        "pass a directory or an s3:// URL with --from, or take one with `morpheus backup create {}`, \
+         which writes to a directory with --to",
         repository.forest()
     );
     CliError::new(Reason::BackupUnknown, message).with_next(next)

@@ -38,7 +38,7 @@ impl SuspectLeaderGuard {
         self.diverged = diverged.map(|stream| (stream.name.clone(), stream.clone())).collect();
 
         self.consumer_transfers = self.consumers.observe(inventory);
-        // A command may be draining the very node that has the fullest replica.
+        // A command may be draining the very node that has a fuller replica.
         if is_command_running {
             self.consumer_transfers.clear();
         }

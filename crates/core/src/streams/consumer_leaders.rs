@@ -16,11 +16,11 @@ use super::{
 use crate::nats::monitor::{ConsumerInfo, StreamDetail};
 
 impl InventoryStream {
-    /// Prefers the nodes with the `fullest` replicas as leaders of the consumers that a gap in another could affect. Each of
+    /// Prefers the `fuller_nodes` as leaders of the consumers that a gap in another replica could affect. Each of
     /// the `readings` has the stream's replicas by node.
     pub(super) fn prefer_consumer_leaders(
         &mut self,
-        fullest: &[String],
+        fuller_nodes: &[String],
         readings: [&BTreeMap<&str, &StreamDetail>; 2],
     ) {
         // A move chooses the leaders by itself.
@@ -44,7 +44,7 @@ impl InventoryStream {
             let may_hide_gap = !consumer.filters.is_empty() && !caught_up.contains(consumer.name.as_str());
             if consumer.has_position_to_keep() && (is_diverged || may_hide_gap) {
                 let group = &mut consumer.replication;
-                let hosts = fullest.iter().filter(|node| group.replica_on(node).is_some());
+                let hosts = fuller_nodes.iter().filter(|node| group.replica_on(node).is_some());
                 group.preferred_leaders = hosts.cloned().collect();
             }
         }
@@ -99,8 +99,20 @@ pub struct ConsumerLeaderTracker {
 #[derive(Debug)]
 struct DoubtedLeader {
     identity: LeaderIdentity,
-    /// Whether a fuller replica has counted the consumer's backlog since.
-    is_checked: bool,
+    /// The number of undelivered messages according to this leader.
+    undelivered: u64,
+    /// The stream's last sequence number at that time.
+    last_seq: u64,
+    recount: Recount,
+}
+
+/// What a fuller replica has found when it counted the same backlog.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Recount {
+    Pending,
+    Same,
+    /// It found more than new messages explain. If filters overlap, that may be the only sign of the gap.
+    Higher,
 }
 
 /// The facts whose change calls for another check, because a replica gets a gap when it is built or its server starts.
@@ -130,12 +142,19 @@ impl ConsumerLeaderTracker {
                     stream_raft_group: stream.replication.raft_group.clone(),
                     consumer_created: group.created,
                 };
-                if self.doubted.get(&key).is_some_and(|known| known.is_checked && known.identity == identity)
-                {
+                let known = self.doubted.get(&key).filter(|known| known.identity == identity);
+                let recount = known.map_or(Recount::Pending, |known| known.recount);
+                if recount == Recount::Same {
                     continue;
                 }
 
-                self.doubted.insert(key, DoubtedLeader { identity, is_checked: false });
+                let doubted = DoubtedLeader {
+                    identity,
+                    undelivered: undelivered(consumer),
+                    last_seq: last_seq(stream),
+                    recount,
+                };
+                self.doubted.insert(key, doubted);
                 transfers.push(LeaderTransfer {
                     stream: stream.name.clone(),
                     consumer: Some(consumer.name.clone()),
@@ -154,10 +173,25 @@ impl ConsumerLeaderTracker {
             let Some(consumer) = stream.consumer(consumer) else { return may_be_unlisted };
 
             let has_other_leader = consumer.replication.leader.as_ref().is_some_and(|leader| leader != node);
-            doubted.is_checked |= has_other_leader && !consumer.needs_fuller_leader();
+            if has_other_leader && !consumer.needs_fuller_leader() {
+                let published = last_seq(stream).saturating_sub(doubted.last_seq);
+                if undelivered(consumer) > doubted.undelivered.saturating_add(published) {
+                    doubted.recount = Recount::Higher;
+                } else if doubted.recount == Recount::Pending {
+                    doubted.recount = Recount::Same;
+                }
+            }
 
             // A replica with a gap would hide it again after each election that it wins.
             !stream.suspect_replicas().contains(&node.as_str())
         });
     }
+}
+
+fn undelivered(consumer: &InventoryConsumer) -> u64 {
+    consumer.progress.map_or(0, |progress| progress.undelivered)
+}
+
+fn last_seq(stream: &InventoryStream) -> u64 {
+    stream.contents.map_or(0, |contents| contents.last_seq)
 }

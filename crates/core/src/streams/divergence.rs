@@ -50,22 +50,26 @@ impl StreamInventory {
 
             let replicas = &mut stream.replication.replicas;
             let all: Vec<_> = replicas.iter().filter_map(|replica| read_twice(&replica.node_id)).collect();
-            let mut fullest = Vec::new();
-            let mut has_shorter_replica = false;
+            let mut fuller_nodes = Vec::new();
+            let mut has_short_minority = false;
             for replica in replicas {
                 let Some(own) = read_twice(&replica.node_id) else { continue };
-                if all.iter().any(|other| own.lacks_messages_of(other, newest_seq)) {
-                    has_shorter_replica = true;
-                    if !is_interest_stream || own.most_messages(newest_seq) < needed() {
-                        replica.suspicion.get_or_insert(ReplicaSuspicion::MessageCount);
-                    }
+                let fuller = all.iter().filter(|other| own.lacks_messages_of(other, newest_seq)).count();
+                if fuller > 0 && (!is_interest_stream || own.most_messages(newest_seq) < needed()) {
+                    replica.suspicion.get_or_insert(ReplicaSuspicion::MessageCount);
+                }
+
+                if 2 * fuller >= all.len() {
+                    has_short_minority = true;
                 } else if own.later.last_seq >= newest_seq && replica.suspicion.is_none() {
-                    fullest.push(replica.node_id.clone());
+                    fuller_nodes.push(replica.node_id.clone());
                 }
             }
 
-            if has_shorter_replica {
-                stream.prefer_consumer_leaders(&fullest, [earlier, later]);
+            // One replica with more messages than the rest is usually a new one, which has kept the unwanted messages.
+            // It is no more likely to be intact than the others, so it must not attract their consumers.
+            if has_short_minority || !stream.suspect_replicas().is_empty() {
+                stream.prefer_consumer_leaders(&fuller_nodes, [earlier, later]);
             }
         }
     }

@@ -363,7 +363,7 @@ impl StreamVerifier {
                 }
             }
 
-            let condition = format!("the fullest replicas lead the consumers{last_error}");
+            let condition = format!("fuller replicas lead the consumers{last_error}");
             self.progress.update(&format!("waiting until {condition}"));
             poller.pause_or(StreamVerifyError::Stalled(condition)).await?;
             self.inventory = self.observer.inventory().await?;

@@ -245,30 +245,45 @@ fn replica_that_hides_its_gap_loses_its_consumers_after_every_election() {
 }
 
 #[test]
+fn replica_that_counted_a_lower_backlog_never_keeps_its_consumers() {
+    // The filters overlap, so the backlogs cannot be added up, and the short replica has enough messages for each.
+    let hidden = led_by("n1", [6, 9, 9], &json!({"num_pending": 1}));
+    let recounted = led_by("n2", [6, 9, 9], &json!({"num_pending": 4}));
+
+    let mut tracker = ConsumerLeaderTracker::default();
+    for _ in 0..3 {
+        assert_eq!(successors(&mut tracker, &hidden), ["n2"; 3]);
+        assert_eq!(tracker.observe(&recounted), []);
+    }
+}
+
+#[test]
 fn unwanted_message_moves_a_consumer_once_in_each_run_of_a_server() {
-    let mut doubtful = led_by("n1", [5, 5, 6], &json!({"num_pending": 5}));
-    let checked = led_by("n3", [5, 5, 6], &json!({"num_pending": 5}));
+    let mut doubtful = led_by("n1", [5, 6, 6], &json!({"num_pending": 5}));
+    let checked = led_by("n2", [5, 6, 6], &json!({"num_pending": 5}));
     assert!(checked.streams[0].suspect_replicas().is_empty());
 
     let mut tracker = ConsumerLeaderTracker::default();
-    assert_eq!(successors(&mut tracker, &doubtful), ["n3"; 3]);
-    assert_eq!(successors(&mut tracker, &doubtful), ["n3"; 3], "a failed transfer is repeated");
+    assert_eq!(successors(&mut tracker, &doubtful), ["n2"; 3]);
+    assert_eq!(successors(&mut tracker, &doubtful), ["n2"; 3], "a failed transfer is repeated");
     assert_eq!(tracker.observe(&checked), []);
     assert_eq!(tracker.observe(&doubtful), []);
 
     doubtful.streams[0].consumers[0].replication.leader_server_id = Some("restarted".to_owned());
-    assert_eq!(successors(&mut tracker, &doubtful), ["n3"]);
+    assert_eq!(successors(&mut tracker, &doubtful), ["n2"]);
 }
 
 #[test]
 fn consumer_keeps_its_leader_unless_a_gap_may_lie_ahead_of_it() {
     for (messages, report, successor) in [
         ([5, 5, 5], json!({"num_pending": 5}), None),
-        ([0, 0, 1], json!({"num_waiting": 1}), None),
-        ([0, 0, 1], json!({"push_bound": true}), None),
-        ([0, 0, 1], json!({"delivered": {"stream_seq": 10}}), None),
+        ([0, 1, 1], json!({"num_waiting": 1}), None),
+        ([0, 1, 1], json!({"push_bound": true}), None),
+        ([0, 1, 1], json!({"delivered": {"stream_seq": 10}}), None),
         ([0, 9, 9], json!({}), Some("n2")),
-        ([6, 6, 9], json!({"num_waiting": 1, "num_pending": 6}), Some("n3")),
+        ([6, 9, 9], json!({"num_waiting": 1, "num_pending": 6}), Some("n2")),
+        // The third replica is new. Its unwanted messages could hide a gap of its own.
+        ([6, 6, 9], json!({"num_pending": 6}), None),
     ] {
         // A verification gets its inventory from the agent, as JSON.
         let sent = serde_json::to_value(led_by("n1", messages, &report)).unwrap();
@@ -285,5 +300,6 @@ fn balancing_gives_no_consumer_to_a_shorter_replica() {
         BalancePlan::new(&inventory, options).leader_transfers.len()
     };
     assert_eq!(count_transfers([5, 5, 5]), 2);
-    assert_eq!(count_transfers([5, 5, 6]), 0);
+    assert_eq!(count_transfers([5, 5, 6]), 2);
+    assert_eq!(count_transfers([5, 6, 6]), 1);
 }

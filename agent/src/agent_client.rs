@@ -151,11 +151,13 @@ async fn get_once<T: serde::de::DeserializeOwned>(
         is_timeout: err.is_timeout(),
         ..failure(root_cause(err, timeout))
     };
+
     let client = http::client_builder(ProxyPolicy::Direct, roots)
         .timeout(timeout)
         .build()
         .map_err(|err| to_error(&err))?;
     let response = client.get(&url).send().await.map_err(|err| to_error(&err))?;
+
     let foreign_response =
         |detail: String| failure(format!("the response is not from a forest-agent ({detail})"));
     let body = http::read_body(response, max_bytes).await.map_err(|err| match err {

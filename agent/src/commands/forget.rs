@@ -70,6 +70,7 @@ pub(super) fn run(
         ControlFlow::Continue(removal) => removal,
         ControlFlow::Break(guard) => return Ok(guard.print_dry_run(common.json)),
     };
+
     let output = ForgetOutput {
         forest_id: settings.forest.clone(),
         node_id: args.node.clone(),

@@ -31,6 +31,7 @@ pub(super) fn run(common: &CommonArgs, environment: &ProcessEnv) -> CommandResul
         );
         AgentCliCommandError::new(Reason::Usage, error)
     })?;
+
     let mut cached_step = None;
     while wait_for_request(&listener)? {
         let (mut connection, _) =
@@ -41,6 +42,7 @@ pub(super) fn run(common: &CommonArgs, environment: &ProcessEnv) -> CommandResul
             tracing::warn!(%err, "failed to send the mount result to the agent");
         }
     }
+
     Ok(ExitCode::SUCCESS)
 }
 

@@ -120,6 +120,7 @@ fn engine_line(report: &HealthReport) -> String {
         NimsforestRole::Standby => ", NimsForest standby",
         NimsforestRole::None => "",
     };
+
     let mut line = format!("engine: {}, {pid}, {restarts}{role}", report.describe_engine());
     if let Some(exit) = &engine.last_exit {
         let exit_status = match (exit.code, exit.signal) {

@@ -342,12 +342,14 @@ pub(crate) mod tests {
             };
             FirewallPolicy::for_node(&settings, None, None).with_ingress(settings.ingress_listen(), &clients)
         };
+
         assert_eq!(sources_for_port(&policy(None), 4224), PortAllowedSources::Any);
         assert_eq!(
             sources_for_port(&policy(Some(&nets)), 8883),
             sources_for_port(&policy(Some(&nets)), 4224)
         );
         assert!(!policy(None).ports().contains(&8443), "WebSocket is not enabled");
+
         let networks = ["10.0.0.0/8", "192.0.2.1/32"].map(|net| net.parse().unwrap());
         assert_eq!(
             sources_for_port(&policy(Some(&nets)), 4224),

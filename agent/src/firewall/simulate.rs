@@ -255,6 +255,7 @@ impl<'a> TableTraversal<'a> {
     fn equals(&self, left: &Value, right: &'a Value) -> MatchResult {
         let any_matches = |test: &dyn Fn(&Value) -> MatchResult| self.any_element_matches(right, test);
         let text = |expected: &'static str| any_matches(&|value| Some(value == expected));
+
         if let Some(key) = left["meta"]["key"].as_str() {
             return match key {
                 // The packet comes from another machine, so the interface is unknown but is not loopback.
@@ -264,9 +265,11 @@ impl<'a> TableTraversal<'a> {
                 _ => None,
             };
         }
+
         if left["ct"]["key"] == "state" {
             return text("new");
         }
+
         let field = left["payload"]["field"].as_str().unwrap_or_default();
         match left["payload"]["protocol"].as_str()? {
             "tcp" | "th" if field == "dport" => any_matches(&|value| matches_port(value, self.packet.port)),

@@ -183,12 +183,15 @@ async fn serve_connection(
     if !matches!(peek_result, Ok(Ok(1))) {
         return;
     }
+
     // The end of a response must not wait for an acknowledgement. A failure only costs that time.
     let _ = stream.set_nodelay(true);
     let stream = TimeoutStream::new(stream, timeouts);
+
     if first_byte != [TLS_HANDSHAKE_BYTE] {
         return serve_http(stream, peer, app).await;
     }
+
     let Some(tls) = tls else { return };
     match tls.accept(stream).await {
         Ok(Some(stream)) => serve_http(stream, peer, app).await,

@@ -71,12 +71,15 @@ fn add_agent_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
         &identity,
         1.0,
     );
+
     let uptime = Some(count_to_f64(report.uptime_seconds));
     metrics.add("uptime_seconds", "Time since the agent started", uptime);
+
     let help = "1 for this node's current NimsForest role, 0 for the other roles";
     for role in [NimsforestRole::Active, NimsforestRole::Standby, NimsforestRole::None] {
         metrics.add_labelled("role", help, &[("role", role.as_str())], f64::from(role == report.role));
     }
+
     let status = Some(f64::from(report.status as u8));
     metrics.add("health_status", "Overall health of this node: 0 pass, 1 warn, 2 fail", status);
 }
@@ -123,12 +126,14 @@ fn add_engine_metrics(metrics: &mut MetricFamilies, report: &HealthReport, up: b
     metrics.add("engine_pid", "Process id of the running engine", engine.pid.map(f64::from));
     let help = "Engine restarts since the agent started";
     metrics.add("engine_restarts_total", help, Some(count_to_f64(engine.restarts)));
+
     let load = report.load;
     let help = "Rate at which this node's clients send messages, without the agents' own";
     metrics.add("client_messages_per_second", help, load.client_messages_per_second);
     metrics.add("engine_cpu_percent", "CPU usage of the engine, in percent of one core", load.cpu_percent);
     let bytes = load.mem_mb.map(|megabytes| megabytes * 1_048_576.0);
     metrics.add("engine_memory_bytes", "Resident memory of the engine", bytes);
+
     metrics.add(
         "client_connections",
         "Local and external clients, without the agents' own connections",
@@ -139,6 +144,7 @@ fn add_engine_metrics(metrics: &mut MetricFamilies, report: &HealthReport, up: b
         "Clients of the ingress server",
         load.external_connections.map(count_to_f64),
     );
+
     let rtt = observed_value(report, HealthCheckName::NatsServer).map(|ms| ms / 1e3);
     metrics.add("nats_rtt_seconds", "Client round-trip time to the local NATS server", rtt);
 }
@@ -148,6 +154,7 @@ fn add_jetstream_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
     metrics.add("jetstream_meta_members", help, observed_value(report, HealthCheckName::NatsJetstream));
     let is_leader = report.leader.as_ref().map(|leader| f64::from(leader == report.node_id.as_str()));
     metrics.add("jetstream_meta_leader", "1 if this node is the meta leader, otherwise 0", is_leader);
+
     let Some(jetstream) = &report.jetstream else { return };
     for (name, help, value) in [
         ("storage_bytes", "JetStream file storage in use", jetstream.storage_bytes),
@@ -160,6 +167,7 @@ fn add_jetstream_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
     ] {
         metrics.add(&format!("jetstream_{name}"), help, Some(count_to_f64(value)));
     }
+
     if let Some(health) = &jetstream.stream_health {
         add_stream_metrics(metrics, health);
     }
@@ -219,14 +227,17 @@ fn add_host_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
     metrics.add("registry_age_seconds", "Time since the last successful read of the registry", age);
     let latency = observed_value(report, HealthCheckName::ShareMounted).map(|ms| ms / 1e3);
     metrics.add("share_latency_seconds", "Duration of the last probe of the share", latency);
+
     let needs_reboot = report.boot.as_ref().map(|boot| f64::from(boot.reboot_required));
     metrics.add(
         "reboot_required",
         "1 if an update of the operating system needs a reboot, otherwise 0",
         needs_reboot,
     );
+
     let rules = observed_value(report, HealthCheckName::FirewallRules);
     metrics.add("firewall_rules", "Active firewall rules managed by the agent", rules);
+
     let not_after: Option<Timestamp> =
         report.certificate.as_ref().and_then(|certificate| certificate.not_after.parse().ok());
     let help = "Expiry of this node's TLS certificate, as a Unix timestamp";

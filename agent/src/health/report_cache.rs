@@ -44,6 +44,7 @@ impl HealthReportCache {
         slot.take_if(|cached| {
             !Arc::ptr_eq(&cached.node_status, node_status) || now >= cached.rendered_at + CACHE_TTL
         });
+
         let render = || {
             let report = build_report(node_status, trust, now, Timestamp::now());
             let body = serde_json::to_vec(&report).unwrap_or_default();

@@ -64,10 +64,12 @@ pub fn load_or_create(settings: &AgentSettings) -> Result<NodeKey, Fault> {
     if let Some(key) = read(settings, None)? {
         return Ok(key);
     }
+
     let _lock = lock(settings)?;
     if let Some(key) = read(settings, None)? {
         return Ok(key);
     }
+
     let path = StateFileKind::NodeKey.path(settings);
     if path.symlink_metadata().is_ok() {
         let damaged = path.with_extension(format!("key.damaged-{}", Timestamp::now().as_millisecond()));
@@ -79,6 +81,7 @@ pub fn load_or_create(settings: &AgentSettings) -> Result<NodeKey, Fault> {
         })?;
         tracing::warn!(saved_as = %damaged.display(), "replacing the node's damaged key");
     }
+
     let key = generate()?;
     write_atomic(&path, key.to_secret().expose().as_bytes(), 0o600).map_err(|err| state_dir_fault(&err))?;
     Ok(key)

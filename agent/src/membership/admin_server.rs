@@ -158,6 +158,7 @@ impl AdminServerLauncher {
                 tls: None,
             }),
         };
+
         let config_path = StateFileKind::AdminServerConfig.path(settings);
         // The admin server has no store and needs no writable directory.
         let command = nats_server::command(&self.binary, &config_path, Path::new("/"));

@@ -162,6 +162,7 @@ async fn query_system_account(
             return (None, Vec::new());
         }
     };
+
     let on_witness = async {
         match &witness {
             Some(name) => witness_replicas::list_replicas_on(&nats, name, request_timeout).await,

@@ -659,6 +659,7 @@ impl NimsforestFailoverController {
         self.move_awaited_since.get_or_insert(SystemClock.boottime());
         let mover = self.gatherer.ensure_mover(&mut self.mover, ReplicaMoverOptions::default()).await?;
         let inventory = self.gatherer.gather_with_witness().await;
+
         for (name, goal) in goals {
             let group = inventory.stream(name).map(|stream| &stream.replication);
             // Record this before the request, which may take effect even if it times out.
@@ -669,6 +670,7 @@ impl NimsforestFailoverController {
                 self.pending_leaders.add(node);
             }
         }
+
         for (name, status) in mover.advance(&inventory, goals).await {
             if let MoveStatus::Failed(cause) = status {
                 self.mover = None;

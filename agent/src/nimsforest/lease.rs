@@ -246,12 +246,14 @@ impl LeaderLeaseTracker {
         let last_term =
             self.last_lease().map(|stored| (stored.lease.term, stored.lease.previous_holder.clone()));
         let held = self.held.as_mut()?;
+
         if held.failover_disabled && !failover_disabled {
             // Start the expiry timer now. Others may start theirs as soon as the write lands, even if its
             // acknowledgement is lost.
             held.failover_disabled = false;
             held.sent_at = now;
         }
+
         let previous_holder = last_term
             .filter(|(term, _)| *term == held.term)
             .map(|(_, previous)| previous)

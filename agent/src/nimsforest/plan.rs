@@ -180,6 +180,7 @@ pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAc
         member.current &= !inputs.down_nodes.contains(&member.name);
     }
     let inputs = &FailoverInputs { group: group.as_ref(), ..*inputs };
+
     let action = match plan_for_lease_state(inputs) {
         stop @ NimsforestFailoverAction::Stop(
             NimsforestStopReason::LeaseExpired
@@ -189,6 +190,7 @@ pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAc
         _ if inputs.is_shutting_down => plan_shutdown(inputs),
         action => action,
     };
+
     let is_leader = inputs.group.is_some_and(|group| group.leader == inputs.local_node)
         && current_peers(inputs).next().is_some();
     match action {

@@ -37,6 +37,7 @@ pub(super) async fn resend_unanswered(client_address: SocketAddr, monitor_addres
     // The server keeps listing a lost request after the agent has answered it.
     let mut answered = BTreeSet::new();
     let poller = Poller::without_timeout(POLL_INTERVAL);
+
     loop {
         let find = || find_awaited_request(&monitor, monitor_address, &answered);
         if let Some(request) = find().await

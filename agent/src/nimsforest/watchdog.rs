@@ -90,6 +90,7 @@ async fn follow_run(
         never = startup_requests::resend_unanswered(address, settings.listen.monitor) => match never {},
         () = wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)) => {}
     }
+
     let mut client = CachedNatsClient::default();
     let poller = Poller::without_timeout(CHECK_INTERVAL);
     loop {

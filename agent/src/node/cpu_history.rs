@@ -22,6 +22,7 @@ impl CpuHistory {
         if self.minute_start.is_none_or(|start| now.saturating_duration_since(start) > MINUTE * 60) {
             *self = Self { peaks: [0].into(), minute_start: None };
         }
+
         let minute_start = self.minute_start.get_or_insert(now);
         while now.saturating_duration_since(*minute_start) >= MINUTE {
             *minute_start += MINUTE;
@@ -30,6 +31,7 @@ impl CpuHistory {
         while self.peaks.len() > MAX_MINUTES {
             self.peaks.pop_front();
         }
+
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,

@@ -212,6 +212,7 @@ fn admission_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         DocumentOutdated,
         DocumentForeign,
     ];
+
     let fault = failed_step_fault(inputs, ReconcileStepName::Document)?;
     if inputs.observed.share.admitted().is_some() || !reasons.contains(&fault.reason) {
         return None;

@@ -71,6 +71,7 @@ impl<'a> NodeEventInputs<'a> {
         let share = &observed.share;
         let node = inputs.settings.node.as_str();
         let leader = observed.cluster.view.reported_leader.as_deref();
+
         let has_jetstream = leader.is_some() || checks[HealthCheckName::NatsJetstream].reason.is_none();
         let leave_step = inputs.machine.record(ReconcileStepName::Leave);
         Self {

@@ -158,6 +158,7 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
     if settings.firewall.manage {
         files.extend([UFW_CONF_PATH, PASSWD_PATH].map(PathBuf::from));
     }
+
     let mut paths = vec![
         settings.state_dir.clone(),
         settings.runtime_dir.clone(),
@@ -166,6 +167,7 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
         // This file changes only when the meta group's data is deleted. Its directory changes with every commit.
         engine.data_dir.join(META_GROUP_SUBDIR).join("meta.inf"),
     ];
+
     // A file may be a symbolic link. Its directory reports a new link, and the file itself a change of the target.
     paths.extend(files.iter().filter_map(|file| file.parent().map(Path::to_owned)));
     paths.extend(files);

@@ -79,8 +79,10 @@ impl StoreErrorHintTracker {
                 latest.error = None;
             }
         }
+
         let mut errors = find_store_errors(program, tail);
         self.own_error.record(errors.iter().rfind(|(_, line)| is_store_message(line)), now);
+
         // A restart does not fix an unreadable block.
         errors.retain(|(fault, line)| {
             fault.reason == Reason::EngineStore

@@ -247,11 +247,13 @@ impl NodeServerProber {
             baseline = None;
         }
         pid?;
+
         let started_at = Instant::now();
         let mut result = match baseline {
             None => self.engine.run(target).await,
             Some(baseline) => self.engine.refresh(target, baseline).await,
         };
+
         // A server that keeps stalling gets a second attempt. Its checks would otherwise alternate between passing and
         // failing, depending on the moment at which a probe starts.
         if self.stalls.has_recent_stall()

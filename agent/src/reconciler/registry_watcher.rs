@@ -255,6 +255,7 @@ impl WatchedRegistryFiles {
         let watched_paths = Arc::<Mutex<BTreeSet<PathBuf>>>::default();
         let scanned_paths = Arc::clone(&watched_paths);
         let event_tx = change_tx.clone();
+
         // Errors count as changes. The next pass reports a file that cannot be read.
         let on_event = move |_: notify::Result<Event>| {
             let _ = event_tx.send(());
@@ -262,6 +263,7 @@ impl WatchedRegistryFiles {
         let on_initial_scan = move |path: notify::Result<PathBuf>| {
             lock(&scanned_paths).extend(path.ok());
         };
+
         match PollWatcher::with_initial_scan(
             on_event,
             Config::default().with_manual_polling(),

@@ -152,6 +152,7 @@ impl ServerReloader {
             }
         };
         let expected = expected.map(|address| address.port());
+
         let is_listening = move |this: &Self| {
             Ok(ports::listen_addresses(this.pid).iter().any(|address| expected.contains(&address.port())))
         };

@@ -212,9 +212,11 @@ impl Scheduler {
         command.arg0("forest-agent");
         command.args(subcommand).args(["--scheduled", "--json", "--config"]).arg(&self.config).env_clear();
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+
         let mut child = with_signals_unblocked(|| command.spawn())??;
         let mut stdout = child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
         let mut output = Vec::new();
+
         tokio::select! {
             _ = stdout.read_to_end(&mut output) => {}
             () = cancelled => {
@@ -225,6 +227,7 @@ impl Scheduler {
                 return Ok(None);
             }
         }
+
         let exit = child.wait().await?;
         serde_json::from_slice(&output).map(Some).map_err(|_| io::Error::other(exit.to_string()))
     }

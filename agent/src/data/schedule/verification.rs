@@ -113,6 +113,7 @@ impl ScheduledJob for VerificationJob<'_> {
             *self = stored;
             self.publish(false);
         }
+
         let is_due = self.history.value.time_until_due(schedule.every).is_zero();
         let is_forest_busy = is_due && self.ask_other_nodes().await;
         let mut until_due = self.history.value.time_until_due(schedule.every);
@@ -121,6 +122,7 @@ impl ScheduledJob for VerificationJob<'_> {
             // The operator who follows the remedy expects the warning to end promptly.
             until_due = until_due.min(MAX_DUE_POLL_INTERVAL);
         }
+
         Some(JobState {
             last_run: self.history.value.finished_at,
             until_due,

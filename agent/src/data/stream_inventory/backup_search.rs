@@ -33,8 +33,10 @@ impl BackupSearch {
         if let Some(search) = self.running.take_if(|search| search.is_finished()) {
             self.found = search.await.unwrap_or_default();
         }
+
         self.found.retain(|stream, _| missing.contains(stream));
         self.started.take_if(|(time, streams)| time.elapsed() >= RESULT_TTL || *streams != missing);
+
         if self.started.is_none()
             && self.running.is_none()
             && !missing.is_empty()
@@ -50,6 +52,7 @@ impl BackupSearch {
                     .unwrap_or_default()
             }));
         }
+
         self.found.clone()
     }
 }

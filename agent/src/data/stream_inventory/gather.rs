@@ -506,6 +506,7 @@ impl StreamInventoryGatherer {
                 format!("the server of {} is unavailable: {cause}", settings.node),
             )
         };
+
         let (monitor, shared_system) = match self.shared_connections() {
             Some(shared) => (shared.monitor, Some(shared.system)),
             None => (MonitoringClient::new(PHASE_TIMEOUT).map_err(|err| local_error(err.to_string()))?, None),
@@ -515,6 +516,7 @@ impl StreamInventoryGatherer {
             .await
             .map_err(|err| local_error(err.cause.to_string()))?;
         let routed: BTreeSet<_> = routez.routes.iter().map(|route| route.remote_name.clone()).collect();
+
         let system = match shared_system {
             None if EngineProperties::of(settings).has_system_user && !routed.is_empty() => {
                 self.connect_system().await?

@@ -65,6 +65,7 @@ impl StreamInventoryGatherer {
         if messages.is_empty() {
             return times;
         }
+
         let read = async {
             let Ok(nats) = self.connect().await else { return };
             for (stream, seq) in messages {
@@ -77,6 +78,7 @@ impl StreamInventoryGatherer {
                 times.insert(stream.to_owned(), time);
             }
         };
+
         // The times that were read before the timeout are kept.
         let _ = timeout(MESSAGE_CHECK_TIMEOUT, read).await;
         times

@@ -283,6 +283,7 @@ impl JetStreamSamples {
             ("is_consumer_leader", is_leader),
             ("consumer_desc", &consumer.config.description),
         ];
+
         let mut values = vec![
             ("jetstream_consumer_delivered_consumer_seq", delivered.consumer_seq),
             ("jetstream_consumer_delivered_stream_seq", delivered.stream_seq),
@@ -293,11 +294,13 @@ impl JetStreamSamples {
             ("jetstream_consumer_num_waiting", consumer.num_waiting),
             ("jetstream_consumer_num_pending", consumer.num_pending),
         ];
+
         let age = |time| now.duration_since(time).as_secs_f64().max(0.0);
         values.extend(
             delivered.last_active.map(|time| ("jetstream_consumer_last_delivery_seconds", age(time))),
         );
         values.extend(ack_floor.last_active.map(|time| ("jetstream_consumer_last_ack_seconds", age(time))));
+
         self.add(stream, &own, &values);
     }
 

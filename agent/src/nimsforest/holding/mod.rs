@@ -55,6 +55,7 @@ pub async fn set_backlog_aside(
             .until(|| ensure_stream(nats, name, &config, &tags))
             .await?;
     }
+
     let mut total = 0;
     for filter in watched_subjects {
         loop {

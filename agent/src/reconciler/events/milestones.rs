@@ -27,6 +27,7 @@ impl MilestoneTracker {
         if has_become_true(&mut self.is_meta_leader, inputs.is_meta_leader) {
             events.push(NodeEvent::info(EventSubject::MetaLeader, "this node is the JetStream meta leader"));
         }
+
         if let Some(pid) = inputs.nimsforest_pid
             && self.nimsforest_pid.replace(pid) != Some(pid)
         {
@@ -35,6 +36,7 @@ impl MilestoneTracker {
                 "NimsForest is operational on this node",
             ));
         }
+
         if inputs.is_ready && self.ready_pid != inputs.engine_pid {
             let message = match std::mem::replace(&mut self.ready_pid, inputs.engine_pid) {
                 None => "the node is ready",
@@ -45,6 +47,7 @@ impl MilestoneTracker {
                 ..NodeEvent::info(EventSubject::Ready, message)
             });
         }
+
         events
     }
 
@@ -57,6 +60,7 @@ impl MilestoneTracker {
         if has_become_true(&mut self.is_removed, inputs.is_removed) {
             events.push(NodeEvent::info(EventSubject::Left, "this node is no longer a member of the forest"));
         }
+
         if !self.peers.iter().map(String::as_str).eq(inputs.peers.iter().copied()) {
             let departed: Vec<&str> =
                 self.peers.iter().map(String::as_str).filter(|node| !inputs.peers.contains(node)).collect();
@@ -66,6 +70,7 @@ impl MilestoneTracker {
             }
             self.peers = inputs.peers.iter().map(ToString::to_string).collect();
         }
+
         events
     }
 }

@@ -70,6 +70,7 @@ impl EngineHealthProber {
         previous: EngineProbeResult,
     ) -> EngineProbeResult {
         let Some(client) = self.connected_client().cloned() else { return self.run(target).await };
+
         let timeout = self.monitor.request_timeout();
         let (varz, jsz, round_trip, api) = tokio::join!(
             self.monitor.varz(target.monitor),
@@ -78,6 +79,7 @@ impl EngineHealthProber {
             client.check_meta_leader_responds(timeout),
         );
         let mut result = EngineProbeResult { varz, jsz, round_trip, api, ..previous };
+
         match (&result.varz, &result.routez) {
             (Ok(varz), Ok(routez)) if varz.routes == routez.routes.len() => {}
             (Ok(_), _) => result.routez = self.monitor.routez(target.monitor).await,

@@ -46,14 +46,17 @@ impl EngineClientCounter {
         let varz = engine.varz.as_ref().ok()?;
         let fingerprint =
             ConnectionFingerprint { pid, open: varz.connections, accepted: varz.total_connections };
+
         if self.last_count.is_some_and(|(last, _)| last.pid != pid) {
             *self = Self::default();
         }
         if self.is_confirmed && self.last_count == Some((fingerprint, 0)) {
             return Some(0);
         }
+
         let mut connz = monitor.connz(address).await.ok()?;
         let count = connz.count_except(|connection| connection.name == AGENT_CLIENT_NAME);
+
         // A client may have come and gone between two probes.
         if self.last_count.is_none_or(|(last, _)| last != fingerprint) {
             connz
@@ -61,6 +64,7 @@ impl EngineClientCounter {
                 .extend(monitor.closed_connections(address).await.unwrap_or_default().connections);
         }
         self.add_messages(&connz.connections);
+
         // A connection has no name until it has sent CONNECT, so a count is reused only once it has been seen twice.
         self.is_confirmed = self.last_count.replace((fingerprint, count)) == Some((fingerprint, count));
         Some(count)

@@ -333,6 +333,7 @@ impl TrackedPeer {
         if self.is_frozen() {
             return Err(PeerConnectError::Frozen);
         }
+
         if (self.is_routed || is_joining)
             && !self.has_lost_connection
             && let Ok(stream) = try_connect(self.node.monitor_addr(), REQUEST_TIMEOUT / 2).await
@@ -343,10 +344,12 @@ impl TrackedPeer {
             }
             return Ok(PeerKeepaliveConnection::hold(stream).await.ok());
         }
+
         if self.has_lost_connection {
             tokio::time::sleep(SOCKET_CLOSE_DELAY).await;
         }
         try_connect(self.node.cluster_addr(), REQUEST_TIMEOUT).await?;
+
         if !self.is_routed
             && !is_joining
             && let Ok(stream) = try_connect(self.node.monitor_addr(), REQUEST_TIMEOUT / 2).await

@@ -140,12 +140,14 @@ impl SignedDocumentStore {
                 Ok(accepted) => (Some(accepted), None),
                 Err(rejection) => (known, Some(rejection)),
             };
+
         let mut history = self.history();
         match rejection {
             Some(DocumentRejection::UnknownSigner(_)) => history.has_been_closed = true,
             None => history.has_been_closed = false,
             Some(_) => {}
         }
+
         // A damaged file may be a closed forest's, so only a node that knows the forest to be open replaces it.
         let is_open = accepted
             .as_ref()
@@ -153,6 +155,7 @@ impl SignedDocumentStore {
         let has_later_format = rejection == Some(DocumentRejection::UnknownFormat);
         let may_sign =
             is_open && !has_later_format && settings.operator.keys.is_empty() && !history.has_been_closed;
+
         DocumentComparison { key, accepted, offered, rejection, may_sign }
     }
 
@@ -213,6 +216,7 @@ impl SignedDocumentStore {
         let Some(listed) = listed.filter(|listed| *listed != accepted.key.public_key()) else {
             return Ok(None);
         };
+
         let entries = registry.entries(&self.registrar.settings.forest);
         let entry = entries.iter().find(|entry| entry.id == node.as_str());
         let mut is_alive = accepted.former_membership().is_some()
@@ -224,6 +228,7 @@ impl SignedDocumentStore {
             self.history().replaced_key_at = None;
             is_alive = true;
         }
+
         if is_alive {
             let place = entry.map(|entry| format!(" at {}", entry.ip)).unwrap_or_default();
             return Err(Fault::new(
@@ -293,11 +298,13 @@ impl SignedDocumentStore {
             true => result,
             false => Err(not_admitted_fault(&settings, &accepted)),
         };
+
         let outcome =
             ReconcileStepCheckOutcome::new(result, vec![ObservedStateUpdate::Document(accepted.clone())]);
         if accepted.is_cached && !is_removed {
             return outcome;
         }
+
         outcome.with_persist(move || {
             let stored =
                 if accepted.is_cached { Ok(accepted) } else { document_copy::store(&settings, accepted) };
@@ -359,6 +366,7 @@ impl DocumentComparison {
         if let Some(removed_at) = &share.removed_at {
             return Err(removed_fault(settings, removed_at));
         }
+
         if self.needs_signing() {
             return Ok(pending(
                 "the open forest's signed document on the share lacks this node or its latest changes",
@@ -367,6 +375,7 @@ impl DocumentComparison {
         if self.may_sign && !self.departed_members(settings, share).is_empty() {
             return Ok(pending("the open forest's signed document still lists a node that has left"));
         }
+
         let accepted = self.admitted(settings)?;
         Ok(match self.ignored_change(settings) {
             Some(fault) if should_restore(settings, &accepted, self.rejection.as_ref()) => {
@@ -482,11 +491,13 @@ impl ReconcileStep for SignedDocumentStore {
         let (Some(key), Some(dir)) = (existing_key.await?, &share.dir) else {
             return Ok("the node has a key".to_owned());
         };
+
         let settings = Arc::clone(&self.registrar.settings);
         let in_memory = share.document.clone();
         let (known, key) =
             run_blocking(move || Ok((document_copy::newest(&settings, &key, in_memory), key))).await?;
         let comparison = self.compare(key, known, self.registrar.read_signed(dir).await?);
+
         if comparison.may_sign {
             let departed = comparison.departed_members(&self.registrar.settings, &share);
             if comparison.needs_signing() || !departed.is_empty() {

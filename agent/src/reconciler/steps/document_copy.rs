@@ -118,6 +118,7 @@ pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Res
     {
         return Ok(stored.clone());
     }
+
     let contents = write(settings, &accepted)?;
     for former in accepted.content().former_members() {
         // A recovery starts the counter again, so the counter alone does not identify the document.
@@ -131,10 +132,12 @@ pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Res
             tracing::warn!("failed to keep the signed document that removes {}: {fault}", former.id);
         }
     }
+
     // No shrink removes more nodes at once. A file that cannot be deleted is tried again with the next document.
     for former in accepted.content().former_members().iter().rev().skip(MAX_NODES.into()) {
         _ = removal_file(settings, &former.key).remove();
     }
+
     Ok(AcceptedDocument { is_cached: true, ..accepted })
 }
 

@@ -55,16 +55,20 @@ impl FirewallReconcileStep {
                 "no firewall rules needed: the node was removed from the forest",
             );
         }
+
         let registry = share.registry.as_ref().map(|last_read| &last_read.registry);
         let policy = FirewallPolicy::for_node(&self.settings, registry, network.client_port)
             .with_route_address(&self.settings, network.addresses.as_ref());
+
         let monitoring_from = share.secrets.as_ref().map_or(&[][..], |last_read| &last_read.monitoring_from);
         let policy = policy.with_signed_monitoring_networks(&self.settings, monitoring_from);
+
         let clients = share.secrets.as_ref().map(|last_read| &last_read.clients);
         let policy = match clients.filter(|clients| !clients.users.is_empty()) {
             Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients),
             None => policy,
         };
+
         let ports = share.secrets.iter().flat_map(|last_read| last_read.ports.values());
         DesiredFirewall::Rules(Box::new(ports.fold(policy, FirewallPolicy::with_application_port)))
     }
@@ -81,12 +85,14 @@ impl FirewallReconcileStep {
         let listed = listed_local_users(share).cloned();
         let engine_port = network.client_port;
         policy.keeps_local_user_rules = share.admitted().is_none();
+
         run_blocking(move || {
             if listed.is_some() || settings.ingress.user.is_some() {
                 let agent_uid = rustix::process::geteuid().as_raw();
                 policy.local_users =
                     LocalUserPolicy::new(&settings, listed.as_deref(), &read_passwd()?, agent_uid);
             }
+
             if EngineProperties::of(&settings).has_fixed_client_port {
                 return Ok(policy);
             }

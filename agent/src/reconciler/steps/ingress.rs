@@ -230,6 +230,7 @@ impl IngressServerReconcileStep {
         let binary = &spec.command.binary;
         self.versions.require_supported(binary, &NatsServerEngine)?;
         let Some(pid) = observed.ingress.pid else { return Ok(ServerConfigUpdateMethod::None) };
+
         let unresponsive = self.state().unresponsive_since;
         let hang_timeout = self.settings.hung_after;
         let is_hung = |(unresponsive_pid, since): (u32, Instant)| {
@@ -238,12 +239,14 @@ impl IngressServerReconcileStep {
         if unresponsive.is_some_and(is_hung) {
             return Ok(ServerConfigUpdateMethod::RestartNow);
         }
+
         if runs_different_binary(pid, binary) || self.has_unreloadable_options(spec) {
             return Ok(ServerConfigUpdateMethod::Restart);
         }
         if spec.is_loaded() {
             return Ok(ServerConfigUpdateMethod::None);
         }
+
         // The listeners and users that a previous agent gave the server are unknown.
         let can_reload =
             self.state().loaded_clients.as_ref().is_some_and(|loaded| !loaded.requires_restart_for(clients));
@@ -490,6 +493,7 @@ impl ReconcileStep for IngressServerReconcileStep {
             self.control.request_stop(&fault.message);
             return Err(fault);
         }
+
         let step = self.clone();
         let observed_copy = observed.clone();
         let (desired, decision) = run_blocking(move || step.compare(&observed_copy)).await?;

@@ -104,10 +104,12 @@ impl QuorumWitnessReconcileStep {
             streams_on_witness: replicas_to_move(observed),
             run_state: QuorumWitnessLaunchFacts::default(),
         };
+
         if observed.share.removed_at.is_some() {
             let decision = decide_absent(&actual, REMOVAL_CAUSE);
             return Ok(QuorumWitnessCheckResult { membership: None, decision });
         }
+
         let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
         let plan = &membership.plan.witness;
         if let QuorumWitnessPlan::Run(assignment) = plan {
@@ -116,6 +118,7 @@ impl QuorumWitnessReconcileStep {
             }
             actual.run_state = self.actual_run_state(&membership, observed, assignment)?;
         }
+
         let decision = decide(plan, &actual);
         Ok(QuorumWitnessCheckResult { membership: Some(membership), decision })
     }
@@ -281,6 +284,7 @@ fn replicas_to_move(observed: &ObservedClusterMember) -> Vec<String> {
     if is_other_node_evacuating {
         return Vec::new();
     }
+
     let uses_leader_lease = !matches!(
         observed.nimsforest.failover_status.desired_role(),
         DesiredNimsforestRole::Unknown | DesiredNimsforestRole::Founder

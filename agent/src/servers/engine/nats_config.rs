@@ -267,6 +267,7 @@ impl NatsClusterConfig<'_> {
         block.value("name", &quote(self.name.as_bytes()));
         block.value("listen", &quote(self.listen.to_string().as_bytes()));
         block.value("advertise", &quote(self.advertise.to_string().as_bytes()));
+
         for (key, value) in ROUTE_PING_OPTIONS {
             if block.operator_options.get(&format!("cluster.{key}")).is_none() {
                 block.value(key, value);
@@ -275,6 +276,7 @@ impl NatsClusterConfig<'_> {
         if self.pooling == RoutePooling::SingleConnection {
             block.line(NO_POOL_OPTION);
         }
+
         if let Some(tls) = self.tls {
             block.block("tls", |block| render_route_tls(block, tls));
         } else if client_ip.is_loopback() && !self.advertise.ip().is_loopback() {
@@ -282,6 +284,7 @@ impl NatsClusterConfig<'_> {
             // their own host.
             block.value("no_advertise", "true");
         }
+
         // Pad the list to the expected size with the server's own address. The server drops these routes once it
         // detects that they lead to itself.
         let padding = (0..self.expected_voters.saturating_sub(self.routes.len()))

@@ -76,6 +76,7 @@ impl HostClient {
         let idle = self.state(generation).idle_connections.pop().filter(is_open);
         let mut connection = idle.map_or_else(|| self.connect_to_host(document), Ok)?;
         let response = exchange(&mut connection, request);
+
         let mut state = self.state(generation);
         let response = response.map_err(|err| {
             state.idle_connections.clear();
@@ -84,6 +85,7 @@ impl HostClient {
                 format!("{host} keeps the share, and did not respond: {err}"),
             )
         })?;
+
         // The host closes the connection after a refusal.
         if !response.as_ref().is_err_and(|failure| failure.kind == RegistryBackendErrorKind::HostUnavailable)
         {

@@ -113,6 +113,7 @@ impl EngineReconcileStep {
         if observed.nimsforest.runs.pid().is_none() && (!may_start || observed.share.suspends_nimsforest()) {
             return None;
         }
+
         let view = &observed.cluster.view;
         let is_responding = view.responding_pid.is_some() && view.responding_pid == observed.engine.pid();
         let is_jetstream_ready = is_responding && view.reported_leader.is_some();
@@ -225,6 +226,7 @@ impl EngineReconcileStep {
         else {
             return;
         };
+
         let transfer = async {
             let client = NatsClient::connect_as(address, Some(&key), QUICK_REQUEST_TIMEOUT).await?;
             let poller = Poller::without_timeout(POLL_INTERVAL);
@@ -237,6 +239,7 @@ impl EngineReconcileStep {
             }
             Ok::<_, NatsServerRequestError>(())
         };
+
         if let Ok(Err(err)) = timeout(2 * QUICK_REQUEST_TIMEOUT, transfer).await {
             tracing::debug!(%err, "failed to step down as meta leader before starting NimsForest");
         }

@@ -20,6 +20,7 @@ pub(super) fn omit_blocked(settings: &AgentSettings, clients: &mut ExternalClien
     if clients.listeners.is_empty() {
         return;
     }
+
     let client = settings.ingress_listen().client;
     // The server opens its client port last, so it then has all of its ports. That spares the search for their owners.
     let is_serving = ports::listeners().any(|(address, _)| address == client);
@@ -30,6 +31,7 @@ pub(super) fn omit_blocked(settings: &AgentSettings, clients: &mut ExternalClien
             .is_ok_and(|args| args.iter().any(|arg| config_path.as_os_str() == arg.as_str())),
         PortOwner::Unidentified => false,
     };
+
     clients.listeners.retain(|_, port| {
         is_serving && is_in_config_file(settings, *port)
             || ports::find_owner(Some(client.ip()), *port)

@@ -1,5 +1,6 @@
-//! All command output: results go to stdout and diagnostics to stderr. A closed pipe (as with `| head`) is not an
-//! error. Control characters are escaped, because logs, stream names and the registry contain text from others.
+//! The output of commands, apart from the results and data of `forest-agent rpc`: results go to stdout and diagnostics
+//! to stderr. A closed pipe (as with `| head`) is not an error. Control characters are escaped, because logs, stream
+//! names and the registry contain text from others.
 
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;

@@ -1,5 +1,5 @@
-//! `forest-agent rpc`: serves one request of [`forest_core::rpc`] with the code of the corresponding subcommand, or
-//! passes it to the daemon unchanged.
+//! `forest-agent rpc`: serves one request of [`forest_core::rpc`] in this process, or passes it to the daemon
+//! unchanged. Where a subcommand does the same work, both use the same code.
 
 use std::io;
 use std::path::Path;

@@ -1,7 +1,8 @@
 //! The operations that the daemon performs for commands.
 //!
-//! An operation records what the operator wants in a state file, wakes the reconciler, and follows the node status
-//! until the reconciler has done it. It can be cancelled at any `await`, and the same request then resumes it.
+//! A durable operation, such as a leave or a restart, records what the operator wants in a state file, wakes the
+//! reconciler, and follows the node status until the reconciler has done it. It can be cancelled at any `await`, and
+//! the same request then resumes it. Others, such as a rebalance, store no request and do their work themselves.
 
 mod full_disk;
 mod leave;

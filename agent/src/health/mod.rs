@@ -1,5 +1,5 @@
 //! The agent's HTTP endpoints, such as `/health`. Reports are built from the status that the reconciler publishes, so
-//! the server responds from memory. Only the NATS metrics and the views of the whole forest query servers or other nodes.
+//! the server responds from memory. Only the metrics and the views of the whole forest query servers or other nodes.
 //!
 //! The checks themselves are evaluated in `reconciler::checks`. [`fanout`] collects the reports of all agents, and
 //! [`notifier`] sends notifications and heartbeats without using the share or NATS.

@@ -1,5 +1,5 @@
 //! The agent's HTTP server. Responses about this node come from the last published status, so they never wait for the
-//! share. Only the NATS metrics wait for the engine.
+//! share. The metrics and the views of the streams and of the whole forest may wait for servers or other agents.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! The route addresses of all servers in the forest. Writes nothing.
+//! The route addresses of all servers in the forest, and the pooling of their routes. Writes nothing.
 //!
 //! Engines and ingress servers all list each other, so that both ends dial every route. A server that has restarted
 //! then has its routes at once, and no route depends on gossip, which is not repeated after a partition.

@@ -1,5 +1,5 @@
 //! The fence: stops NimsForest if its lease was not renewed in time, even while the [`super::controller`] is waiting on
-//! a request or has panicked.
+//! a request or has panicked. The controller and the watchdog also use this module for their own stops.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;

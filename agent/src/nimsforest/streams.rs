@@ -2,8 +2,8 @@
 //!
 //! NimsForest creates new consumers on `RIVER` at every start and never deletes them. A work queue allows only one
 //! consumer per subject, so the old ones must be deleted first. `decomposer` is kept, because NimsForest would
-//! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`] and
-//! [`create_streams`] must hold the lease, and NimsForest must be stopped or about to stop. [`super::plan`] ensures
+//! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`] and [`create_streams`] must hold the lease if
+//! the forest has one, and NimsForest must be stopped or about to stop. [`super::plan`] and the step `engine` ensure
 //! this.
 
 use std::time::Duration;

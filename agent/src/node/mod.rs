@@ -1,4 +1,5 @@
-//! The known state of this node and its forest: plain data and pure functions of it.
+//! The known state of this node and its forest: data, functions of it, and the handles through which tasks share their
+//! state. Merging the engine's status may read `/proc` to identify a new process.
 //!
 //! Only the reconciler updates [`ObservedNodeState`] and publishes a [`NodeStatus`]. All other code gets copies. This
 //! module does not depend on the code that probes, decides or applies.

@@ -1,4 +1,5 @@
-//! Decides when the engine must stop because the disk of its store is almost full.
+//! Decides when the engine must stop because the disk of its store is almost full. It also reserves the space that a
+//! start on a full disk needs.
 //!
 //! ```text
 //!   Watching ── Full ──► Stopped ── the operator's command ──► Overridden

@@ -19,7 +19,7 @@
 //! | The loops in `nimsforest` | The lease and the store sync have deadlines, and the relay carries clients' messages. |
 //! | The server in `steps::built_in_share` | Other nodes wait for it. |
 //! | `control` | It records an operator's request, and waits for the reconciler's result. |
-//! | One-shot `commands` | They must work without a daemon, and never write its state files while it runs. |
+//! | One-shot `commands` | They must work without a daemon, and also store the node key, signed documents and the times of manual jobs. |
 
 mod checks;
 mod children;

@@ -1,5 +1,6 @@
 //! The prober: periodically probes the engine and the peers, and sends the results to the reconciler. It changes
-//! nothing, except that it has a new engine announce itself to the meta leader.
+//! nothing, except that it has a new engine announce itself to the meta leader, and records the digest of that engine's
+//! binary.
 //!
 //! A probe runs at the poll interval, and also when the engine logs a line, the connection to a peer ends or the
 //! membership changes. While all peers are healthy, the number of its requests does not depend on the size of the forest.

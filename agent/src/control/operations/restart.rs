@@ -1,6 +1,6 @@
 //! `Restart`: moves memory streams to other nodes, persists the request to restart the engine with the current
-//! configuration, and waits until the new process is healthy and has passed the gate. The `engine` step drains
-//! the clients first. This is how a new engine binary is put into service.
+//! configuration, and waits until the new process is healthy and has passed the gate. The `engine` step drains the
+//! clients first. This is how a new engine binary is put into service. This module also prepares the node for a reboot.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

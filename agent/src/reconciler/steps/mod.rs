@@ -1,8 +1,8 @@
 //! The reconcile steps of `run`, each with a check and an apply. [`build_steps`] assembles them for the reconciler and
 //! for `check`.
 //!
-//! A check writes nothing, and an apply is idempotent. Each step receives a copy of only the part of the observed state
-//! that it declares as [`ReconcileStep::Inputs`].
+//! A check writes nothing itself, but may return a function that persists state afterwards. An apply is idempotent.
+//! Each step receives a copy of only the part of the observed state that it declares as [`ReconcileStep::Inputs`].
 //!
 //! A new signed document starts `firewall` and `certificates` at once, beside any pass. `certificates` alone writes the
 //! servers' TLS files and pins. The other steps stage a configuration until the server loads it, so an option that needs a

@@ -1,4 +1,4 @@
-//! Checks that the engine binary exists and can run on this host.
+//! Checks that the engine binary exists and can run on this host, and caches its digest.
 
 use std::collections::BTreeMap;
 use std::env::consts::ARCH;

@@ -1,15 +1,16 @@
 //! The engine: the child process that contains the NATS server, either nats-server itself or NimsForest.
 //!
 //! Everything that differs between the two is behind the [`Engine`] trait, which [`nats_server`] and [`nimsforest`]
-//! implement. Other code calls its methods or reads an [`EngineProperties`] field, and never asks which engine it has.
-//! The other submodules are shared:
+//! implement. Apart from `config`, other code calls its methods or reads an [`EngineProperties`] field, and never asks
+//! which engine it has. The other submodules are shared:
 //!
 //! - the binary ([`binary`], [`download`], [`version`]) and the generated configuration ([`nats_config`])
 //! - the kind of store on disk ([`store`]) and the downgrade guard ([`downgrade_guard`])
 //! - the node's [`certificate`], and the files that servers reload ([`tls_files`], [`staged_config`])
 //! - the diagnosis of exits ([`diagnose`], [`ports`])
 //!
-//! The supervisor runs the process, and the reconciler decides when. Nothing here deletes data or accesses the share.
+//! The supervisor runs the process, and the reconciler decides when. Nothing here deletes a store or a stream's
+//! messages. The share is read only if a configured path, such as the source of a download, is on it.
 //!
 //! Use [`configured_engine`] for decisions about the cluster. For decisions about the process or its log, use the observed
 //! `running_program`, which may be a standby server.

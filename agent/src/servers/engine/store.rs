@@ -1,4 +1,5 @@
-//! Inspects a JetStream store on disk, and moves it aside when a new one is needed. A store is never deleted.
+//! Inspects a JetStream store on disk, and moves it aside when a new one is needed. It can delete a group's Raft log,
+//! but never a store.
 
 pub mod encryption;
 pub mod format;

@@ -1,4 +1,4 @@
-//! The one place where the agent verifies the registry and the cluster record. It remembers the newest results, which
+//! The one place where the daemon verifies the registry and the cluster record. It remembers the newest results, which
 //! is what makes a replay harmless.
 
 use std::sync::{Arc, MutexGuard, PoisonError};

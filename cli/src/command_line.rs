@@ -72,11 +72,13 @@ fn try_parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
 /// name of a nested command.
 fn suggest_commands(error: &mut clap::Error, arguments: &[OsString]) {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) else { return };
+
     let mut root = Cli::command().disable_help_subcommand(true);
     // This gives each command its full name, such as `morpheus backup restore`.
     root.build();
     let preceding = arguments.iter().take_while(|argument| argument.to_str() != Some(typed.as_str()));
     let parent = preceding.fold(&root, |parent, argument| parent.find_subcommand(argument).unwrap_or(parent));
+
     let equivalents = FOREIGN_VERBS
         .into_iter()
         .filter(|(verbs, _)| verbs.contains(&typed.as_str()))

@@ -48,10 +48,12 @@ pub fn main() -> ExitCode {
     if let Some(code) = launch::exec_if_detach_invocation(&args) {
         return code;
     }
+
     let environment = EnvironmentVariables::from_process();
     if let Some(code) = completions::handle_request(&environment, &args) {
         return code;
     }
+
     match command_line::parse(args.iter().cloned(), || machines::dispatch::default_forest(&environment)) {
         Ok((cli, args)) => {
             let ui = ui::Ui::new(&cli.global, &environment, args);

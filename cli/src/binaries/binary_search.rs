@@ -132,6 +132,7 @@ fn missing_binary_error(name: &str, architecture: &str, rejected: &[String]) -> 
              {name}-{architecture} or pass it with --agent-binary; docs/guides/install.md shows how to cross-compile it"
         ),
     };
+
     let reason = if rejected.is_empty() { Reason::BinaryMissing } else { Reason::BinaryArchitecture };
     let message = format!(
         "no {name} binary for the nodes' architecture {architecture} found on this machine{rejected_list}"

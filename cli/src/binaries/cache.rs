@@ -54,6 +54,7 @@ impl ArtifactCache {
         if self.contains(artifact) {
             return Ok(());
         }
+
         atomic_file::create_private_dir(&self.0)?;
         let target = self.path(artifact);
         if let Some(caches) = self.0.parent()
@@ -61,6 +62,7 @@ impl ArtifactCache {
         {
             return Ok(());
         }
+
         let written = atomic_file::replace_with(&target, |copy| {
             io::copy(&mut contents, copy.as_file_mut())?;
             if !artifact.matches_file(copy.path()) {

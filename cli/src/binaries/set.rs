@@ -395,6 +395,7 @@ async fn validate_local_program(
             }
         }
     };
+
     let name = role.program_name();
     let message = format!(
         "{origin} is not a {name} binary for this machine: `{origin} --version` did not print a {name} version"
@@ -420,11 +421,13 @@ fn validate_binary(
         );
         return Err(CliError::with_remedy(Reason::BinaryArchitecture, message));
     }
+
     match role {
         NodeBinaryKind::Agent => {}
         NodeBinaryKind::Engine(kind) => engine_binary::require_engine(kind, origin, bytes)?,
         NodeBinaryKind::Witness => engine_binary::require_engine(EngineKind::NatsServer, origin, bytes)?,
     }
+
     match (requirements.glibc, elf::image_glibc_version(&platform.image)) {
         (Some(required), Some(available)) if required > available => {
             let message =

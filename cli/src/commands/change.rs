@@ -451,6 +451,7 @@ impl ChangeReport {
         if let Some(cost) = self.cost.as_ref().and_then(MonthlyCost::summary) {
             self.add_line(&cost);
         }
+
         self.results = results;
     }
 

@@ -141,9 +141,11 @@ pub(super) fn render(
         1 => "1 problem".to_owned(),
         count => format!("{count} problems, the most urgent first"),
     };
+
     let is_damaged = diagnosis.problems.iter().any(|problem| problem.has_reason(Reason::BackupCorrupt));
     let backup = BackupHealthReport::combine(state.reports())
         .filter(|backup| !is_damaged && !backup.overdue && backup.last_error.is_none());
+
     let mut paragraphs = vec![format!("{}: {verdict}", state.forest)];
     paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
     // With a doubtful view, the nodes may be healthy, and the runbook begins by tearing them down.
@@ -165,6 +167,7 @@ fn collect_notes(probes: &[NodeProbeResult]) -> Vec<String> {
                     partition could now split the forest";
         notes.push(note.to_owned());
     }
+
     let needs_reboot = |probe: &&NodeProbeResult| {
         let boot = probe.report().and_then(|report| report.boot.as_ref());
         !probe.target.ip.is_loopback() && boot.is_some_and(|boot| boot.reboot_required)
@@ -213,6 +216,7 @@ async fn write_bundle(
     })?;
     let redactor = Redactor::default();
     redactor.add_secrets(&document.secret_values());
+
     let logs = collect_logs(forest, probes).await;
     let http = forest.provider.http();
     let nodes = join_all(probes.iter().map(|probe| collect_node_state(http, probe))).await;
@@ -224,6 +228,7 @@ async fn write_bundle(
         "nodes": nodes,
         "logs": logs,
     });
+
     let text = format!("{:#}\n", redact_json(bundle, &redactor));
     let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let result = file.and_then(|mut file| file.write_all(text.as_bytes()));
@@ -251,6 +256,7 @@ async fn collect_node_state(http: &NodeProbeHttpClient, probe: &NodeProbeResult)
             response.unwrap_or_else(|err| err.to_string().into()),
         )
     }));
+
     let mut state: serde_json::Map<_, _> = responses.await.into_iter().collect();
     state.insert("node_id".to_owned(), json!(node));
     state.insert("ip".to_owned(), json!(ip));

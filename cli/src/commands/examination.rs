@@ -72,6 +72,7 @@ impl<'a> Examination<'a> {
         let is_command_running = observed.as_ref().is_some_and(|observed| {
             is_command_running(provider.registry_client(), &observed.document, &provider.env)
         });
+
         let mut examination = Self {
             streams: reported_stream_health(&probes),
             other_problems: Vec::new(),

@@ -306,6 +306,7 @@ fn render_report(report: &GrowCommandReport) -> String {
         ]
     });
     let table = render_table(&["node", "address", "health", "load %", "mem MB", "clients", ""], rows);
+
     let mut text = format!(
         "{table}\n\n{} of {} reachable; {}; average memory {} MB",
         report.reachable_nodes,

@@ -25,6 +25,7 @@ pub(super) struct ListOutput {
 
 pub(super) fn run(cx: &CliCommandContext<'_>) -> CommandResult {
     let dispatch::FoundForests { forests, registry_error: problem } = dispatch::list_forests(cx)?;
+
     let rows = forests.iter().map(|forest| {
         let status_text = status_column(forest);
         let ForestListing { forest_id, provider, location, size, created_at, nodes, .. } = forest.clone();
@@ -46,6 +47,7 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> CommandResult {
             render_table(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows)
         }
     };
+
     let output = ListOutput { forests, error: problem.as_ref().map(CliError::to_reported) };
     Ok(CliCommandResult::new(&output, text).with_error(problem))
 }

@@ -37,6 +37,7 @@ impl LogsArgs {
     /// Streams the nodes' logs line by line. JSON output has one object per line.
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose()?;
+
         let forest = opened.locate().await;
         let nodes = match &self.node {
             Some(name) => vec![forest.target(&forest.record.node_name(name)?)?.node],
@@ -47,6 +48,7 @@ impl LogsArgs {
                 forest.nodes.targets.iter().map(|target| target.node.clone()).collect()
             }
         };
+
         let mut on_line = |line: LogLine| -> Result<ControlFlow<()>, CliError> {
             let LogLine { node, source, text, .. } = &line;
             let stdout =

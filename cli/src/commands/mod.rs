@@ -158,6 +158,7 @@ pub(crate) async fn run(
     if let Some(warning) = ignored_sections_warning(config_path, env) {
         ui.print_info(&warning);
     }
+
     let cx = CliCommandContext { config_path, env, ui, lock, ssh: SshConnections::default() };
     // These commands show the diagnosis themselves, or have no working forest to compare with.
     let needs_no_cause = matches!(
@@ -169,6 +170,7 @@ pub(crate) async fn run(
             | Command::Teardown(_)
     );
     let result = dispatch(cli.command, &cx).await;
+
     let error = result.as_ref().map_or_else(Some, |result| result.error.as_ref());
     // That error already says what to do about a forest that was planted again.
     let lacks_advice = error.is_some_and(|error| error.reason != Reason::DocumentForeign);
@@ -176,6 +178,7 @@ pub(crate) async fn run(
     if lacks_advice && cx.ssh.found_no_member.load(Ordering::Relaxed) {
         ui.print_warning(&format!("no known machine of the forest responds; {RECREATED_ADVICE}"));
     }
+
     if needs_no_cause { result } else { failure_cause::explain(result, cx).await }
 }
 

@@ -250,6 +250,7 @@ impl Change<'_> {
         else {
             return;
         };
+
         for node in drift.without_store.extract_if(.., |node| voters.contains(node)) {
             let message = format!("{node} has lost its store, and is not created before the other nodes run");
             let next = format!("once they do, run `morpheus node repair {}` again", observed.document.forest);

@@ -45,9 +45,11 @@ impl RestartEnginesArgs {
             let next = "run `morpheus node restart FOREST`";
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
+
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
+
         let mut nodes = if self.nodes.is_empty() { change.observed.members() } else { Vec::new() };
         for name in &self.nodes {
             let node = node_name_in(&change.observed.document, name)?;
@@ -57,6 +59,7 @@ impl RestartEnginesArgs {
             true => change.target.reboot(nodes, self.if_required, &change.observed)?,
             false => change.target.restarted = nodes,
         }
+
         Ok(change.run().await?.into_result())
     }
 }

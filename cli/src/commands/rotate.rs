@@ -52,6 +52,7 @@ impl RotateSecretsArgs {
         let options =
             ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
         let mut change = Change::open(&opened.provider, id, cx, options).await?;
+
         let Target { document, summary, tasks, .. } = &mut change.target;
         if self.discard_prepared && document.next_root.take().is_some() {
             summary.add(ChangeAction::Change, "the prepared CA", "it is discarded");
@@ -62,6 +63,7 @@ impl RotateSecretsArgs {
         if self.ca && document.next_root.is_none() {
             prepare_next_root(document)?;
         }
+
         let is_resumed =
             journal::resumable(document).any(|operation| operation == Operation::Task(Task::SwitchRoot));
         if self.share {
@@ -74,6 +76,7 @@ impl RotateSecretsArgs {
             let next = format!("run `morpheus auth rotate {id} --ca` first");
             return Err(CliError::usage(message).with_next(next));
         }
+
         Ok(change.run().await?.with_details(&change.executor.results.tasks.ca_bundle))
     }
 }
@@ -90,10 +93,12 @@ async fn prepare_ca(mut change: Change<'_>) -> CommandResult {
         summary.add(ChangeAction::Add, "a new CA", "it is only added to the clients' bundle");
         format!("prepared a new CA for forest {forest}")
     };
+
     let mut report = change.run().await?;
     if !report.has_succeeded() {
         return Ok(report.into_result());
     }
+
     let bundle = write_ca_bundle(&change.executor)?;
     report.text = format!(
         "{outcome}; the servers still use the current CA\n\

@@ -36,6 +36,7 @@ impl NodeShellArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let node = self.select_node(&opened.record)?;
         let forest = opened.locate().await;
+
         let arguments: Vec<&str> = self.command.iter().map(String::as_str).collect();
         let has_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         let session = NodeSession { command: &arguments, has_terminal };
@@ -44,6 +45,7 @@ impl NodeShellArgs {
         let to_error = |err: io::Error| {
             CliError::new(Reason::BinaryMissing, format!("failed to run {program} for {node}: {err}"))
         };
+
         if has_terminal && arguments.is_empty() {
             cx.ui.print_info(&format!("opening a shell for {node}; type exit to leave it"));
         }
@@ -53,6 +55,7 @@ impl NodeShellArgs {
             _ = child.wait() => {}
             () = interrupted => {}
         }
+
         // A child that has exited has no id any more.
         if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id.cast_signed())) {
             // An interactive shell ignores SIGTERM. The signal fails only if the child has just exited.

@@ -66,6 +66,7 @@ impl StatusArgs {
     #[expect(clippy::disallowed_methods, reason = "the output is refreshed periodically")]
     pub(super) async fn run_or_watch(&self, cx: &CliCommandContext<'_>) -> CommandResult {
         let show = || cx.with_forest(&self.forest, ForestAccess::Observe, |forest| self.run(forest, cx));
+
         if let Some(timeout) = self.wait {
             let forest = &self.forest;
             let poller = Poller::new(timeout, REFRESH_INTERVAL);
@@ -79,9 +80,11 @@ impl StatusArgs {
             }
             return Ok(result);
         }
+
         if !self.watch {
             return show().await;
         }
+
         let mut interrupted = pin!(cx.ui.interrupt_signal()?);
         while cx.ui.redraw_result(&show().await?)? == StdoutState::Open {
             tokio::select! {
@@ -153,6 +156,7 @@ impl StatusView<'_> {
             count => pluralize(count, "problem"),
         };
         let overview = format!("{name}: {verdict}\n{}\n{}", diagnosis.headline(), self.render_nodes());
+
         let share = report
             .share
             .host
@@ -162,6 +166,7 @@ impl StatusView<'_> {
         notes.extend(
             probes.iter().filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(state)),
         );
+
         let mut paragraphs = vec![overview];
         paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
         paragraphs.push(render_notes(&notes, diagnosis));

@@ -62,6 +62,7 @@ impl UpgradeArgs {
         let options =
             ExecutionOptions { safety: self.safety, timeout: self.timeout, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
+
         let mut agent = self.agent_binary.clone();
         if self.bundled_agent {
             // An agent that is found through PATH may belong to an older installation.
@@ -70,6 +71,7 @@ impl UpgradeArgs {
             cx.ui.print_info(&format!("the new agent is {}", path.display()));
             agent = Some(path);
         }
+
         let engine = self.engine_binary.clone();
         change
             .set_binaries(UpgradeInputs {

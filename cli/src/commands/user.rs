@@ -259,6 +259,7 @@ impl UserAddArgs {
         let before = &change.observed.document.spec.clone();
         let existing = before.users().get(&self.user).copied();
         let user = self.spec.apply(existing.map(|(_, user)| user))?;
+
         let account = self.choose_account(before, &user)?;
         if before.account(account).is_none() {
             let names: Vec<_> = before.all_accounts().map(|(name, _)| name).collect();
@@ -266,11 +267,13 @@ impl UserAddArgs {
             let next = format!("use one of {}, or add it under `accounts` in the spec", names.join(", "));
             return Err(CliError::usage(message).with_next(next));
         }
+
         edit_spec(change, |spec| {
             remove_from_accounts(spec, self.user.as_str());
             spec.account_mut(account).and_then(|account| account.users.insert(self.user.clone(), user));
         })?;
         validate_users(&change.target.document.spec)?;
+
         // The flag asks for the variable's value, so the stored password does not stand in for a missing one.
         change.set_passwords(&ForestSpec::new(before.name.clone()), |name| {
             *name == self.user && self.spec.password_env.is_some()
@@ -473,12 +476,14 @@ async fn set_allowed_networks(networks: Option<Vec<String>>, mut change: Change<
     if !report.has_succeeded() {
         return Ok(report.into_result());
     }
+
     let forest = &change.executor.forest;
     let id = &forest.record.id;
     let allowed_from = format_networks(networks.as_deref());
     let mut text = format!(
         "clients of {id} may connect from {allowed_from}; the nodes update their firewalls within seconds"
     );
+
     let has_no_firewall =
         |report: &HealthReport| report.checks[HealthCheckName::FirewallRules].observed_value.is_null();
     let reports = forest.health_reports().await.into_iter().flatten();
@@ -491,6 +496,7 @@ async fn set_allowed_networks(networks: Option<Vec<String>>, mut change: Change<
             without_firewall.join(", ")
         ));
     }
+
     let output = UserFromOutput { forest_id: id.as_str(), from: networks, no_firewall: without_firewall };
     Ok(report.with_output(CliCommandResult::new(&output, text)))
 }
@@ -595,6 +601,7 @@ fn list_users(spec: &ForestSpec, clients: &ExternalClientSettings) -> CliCommand
         let text = format!("forest {forest} has no users; add one with `{}`", add_command_template(spec));
         return CliCommandResult::new(&output, text);
     }
+
     let rows = clients
         .users
         .iter()

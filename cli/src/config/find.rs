@@ -39,6 +39,7 @@ pub fn locate_config(explicit_path: Option<&Path>, env: &EnvironmentVariables) -
             path_for_new_file: path,
         };
     }
+
     let xdg =
         env.xdg_dir("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("morpheus").join(CONFIG_FILE_NAME));
     let home = env.get("HOME").map(|home| Path::new(home).join(".morpheus").join(CONFIG_FILE_NAME));

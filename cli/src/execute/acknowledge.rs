@@ -33,14 +33,17 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
         ui.print_info("none of the nodes that respond reports a loss, so nothing was acknowledged");
         return Ok(());
     }
+
     for ReportedLoss { loss, description } in losses {
         forest.commit_acknowledgement(loss).await?;
         ui.print_info(&format!("acknowledged: {}", sanitize::line(&description)));
     }
+
     let require_none = |probes: &[NodeProbeResult]| reported_losses(probes).pop().map_or(Ok(()), Err);
     if forest.await_probes(targets, CONFIRMATION_TIMEOUT, require_none).await.is_ok() {
         return Ok(());
     }
+
     let message = "the acknowledgement is stored, but a node has not applied it, for which it needs the share and a \
         meta leader";
     let next = format!("run `morpheus doctor {id}`");

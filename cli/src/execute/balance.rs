@@ -30,6 +30,7 @@ impl LocatedForest<'_> {
             let next = format!("run `morpheus doctor {name}`");
             return Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
         };
+
         for (node, report) in reports() {
             if report.checks[HealthCheckName::NatsServer].has_reason(Reason::ServerSlow) {
                 if request.dry_run {
@@ -40,6 +41,7 @@ impl LocatedForest<'_> {
                 request.slow_nodes.push(node.to_string());
             }
         }
+
         self.call(node, request, &mut ui.progress()).await
     }
 

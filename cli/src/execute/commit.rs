@@ -243,10 +243,12 @@ impl Executor<'_> {
     /// leaves the lockout of each newly revoked node to a repair.
     pub(super) fn resolve_fork(&mut self, reading: &DocumentReading) -> Result<(), CliError> {
         let Some(fork) = reading.fork() else { return Ok(()) };
+
         let share = self.share();
         let mut merged = share.unseal(reading.current.clone()).content().clone();
         share.require_unsealed(&merged)?;
         merged.counter = reading.highest_counter;
+
         let mut lockouts = Vec::new();
         for revoked in &reading.missing_revocations {
             merged.adopt_revocation(revoked);
@@ -258,6 +260,7 @@ impl Executor<'_> {
                 lockouts.push(lockout);
             }
         }
+
         let mut summary = PlanSummary::default();
         summary.add(ChangeAction::Change, "the signed document", fork);
         journal::begin(&mut merged, self.new_record(&summary)?, &lockouts);

@@ -33,6 +33,7 @@ impl LocatedForest<'_> {
         let forest =
             LocatedForest::locate(self.provider, &registry, self.record.clone().with_tombstoned_members())
                 .await;
+
         let mut failures = Vec::new();
         for node in &forest.record.members {
             let result = forest.call(node, rpc::Pin(document.pins()), progress).await;
@@ -46,6 +47,7 @@ impl LocatedForest<'_> {
         if failures.is_empty() {
             return forest.wait_until_accepted(document, progress).await;
         }
+
         let message = format!("some nodes still trust their previous operator keys: {}", failures.join("; "));
         let next = "restore them and run this command again, or run the pin command on them";
         Err(CliError::new(Reason::AgentUnreachable, message).with_next(next))

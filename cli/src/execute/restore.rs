@@ -399,6 +399,7 @@ fn advise_on_damage(
     if error.reason != Reason::BackupCorrupt {
         return error;
     }
+
     let is_half_recreated = restore.closed_ports == ClosedPorts::All && !executor.is_new;
     let forest = &executor.document.forest;
     let advice = match backup.older_without_file(error.damaged_file.as_deref(), &restore.streams) {

@@ -207,6 +207,7 @@ async fn remove_foreign_voters(
         executor.forest.call(helper, request, progress).await
     };
     forget(node).await?;
+
     let voters = executor.forest.query(helper, SelfReport).await?.voters;
     let cluster = executor.share().read_cluster_record(&executor.document.forest)?.record;
     let witness = cluster.record().and_then(|record| record.witness.as_ref());

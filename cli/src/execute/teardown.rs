@@ -31,13 +31,16 @@ pub async fn teardown(
     if let Err(error) = &signed {
         tracing::info!(%error, "failed to sign the start of the teardown");
     }
+
     let marked = share.update(|registry| Ok(record::mark_removing(registry, forest, Timestamp::now())));
     if !marked.as_ref().is_err_and(|error| error.reason == Reason::RegistryFull || is_built_in_outage(error))
     {
         marked?;
     }
+
     // Without a document, only the entries tell which machines would be left running.
     destroy_all(&if signed.is_ok() { share.read(forest)? } else { share.read_unverified()? }).await?;
+
     share.delete_secrets(forest)?;
     share.update(|registry| {
         let next = remove_forest(registry, forest, Timestamp::now());

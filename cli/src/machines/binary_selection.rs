@@ -90,6 +90,7 @@ impl BinarySelection<'_> {
         let forest = &self.record.id;
         let NatsServerDownloader { env, ui, .. } = self.downloader;
         require_forest_engine(self.args, forest, signed.engine_kind)?;
+
         let mut set =
             NodeBinarySet { binaries: signed.clone(), sources: Vec::new(), platform: self.platform.clone() };
         for (role, artifact) in signed.with_roles() {

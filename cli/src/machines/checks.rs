@@ -151,6 +151,7 @@ impl<'a> SetupCheckCollector<'a> {
         if self.results.is_empty() {
             self.record("config", "providers", Ok("none of those in use needs this check".to_owned()));
         }
+
         let first_failure = self.results.iter().find(|result| result.status == HealthStatus::Fail);
         let status = self.results.iter().map(|result| result.status).max().unwrap_or(HealthStatus::Pass);
         let problem = first_failure.map(|result| {
@@ -161,6 +162,7 @@ impl<'a> SetupCheckCollector<'a> {
                 format!("{} failed; the first failed check is: {first_name}", pluralize(count, "check")),
             )
         });
+
         let rows = self.results.iter().map(|result| {
             let detail = match &result.next {
                 Some(next) => format!("{}; {next}", result.detail),

@@ -417,6 +417,7 @@ pub(crate) fn list_forests(cx: &CliCommandContext<'_>) -> Result<FoundForests, C
         forest.running = Some(nodes.iter().filter(|node| local.is_agent_running(&id, node)).count());
         forest.shutdown = local.detect_shutdown(&id);
     }
+
     for id in built_in_forests(cx.env) {
         forests.extend(
             ssh::share::own_copies(&id, cx)
@@ -424,6 +425,7 @@ pub(crate) fn list_forests(cx: &CliCommandContext<'_>) -> Result<FoundForests, C
                 .map(|registry| summarize_forest(&registry, &id)),
         );
     }
+
     match open_configured_registry(cx)
         .and_then(|client| client.map(|client| client.read_unverified()).transpose())
     {

@@ -142,6 +142,7 @@ impl ObservedForest {
         } else {
             return None;
         };
+
         let forest = &self.document.forest;
         let is_ssh = self.nodes.values().any(|node| matches!(node.machine, Some(NodeMachine::Ssh(_))));
         let (force, machines) =

@@ -79,6 +79,7 @@ impl LocatedForest<'_> {
         let ask = async |node: &NodeId| {
             self.provider.http().health(&targets[node]).await.map(|health| health.report)
         };
+
         let mut tracker = StartupTracker {
             nodes,
             criteria,
@@ -90,6 +91,7 @@ impl LocatedForest<'_> {
         let timeout = timeout.unwrap_or(Duration::MAX);
         let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout };
         let outcomes = wait.until(ask, |responses| tracker.judge(responses, progress)).await?;
+
         for (node, outcome) in &outcomes {
             progress.finish(node.as_str(), outcome.failure.as_deref().unwrap_or("ready"));
         }
@@ -195,17 +197,20 @@ impl StartupTracker {
         let is_missed = |id: &NodeId| peers.clone().any(|peer| peer.node_id == id.as_str() && !peer.route);
         let (down, running): (Vec<_>, Vec<_>) =
             others.partition(|(id, response)| response.is_silent() && is_missed(id));
+
         for (id, _) in &down {
             if !self.criteria.unreachable_peers.contains(id) {
                 self.criteria.unreachable_peers.push((*id).clone());
                 progress.print_line(id.as_str(), "has stopped responding");
             }
         }
+
         let has_quorum = running.len() > self.criteria.unreachable_peers.len()
             || reports.iter().copied().any(reports_meta_leader);
         if down.is_empty() || has_quorum {
             return Ok(());
         }
+
         let message = format!(
             "{} stopped responding, and no node can join without a quorum",
             node_names(down.into_iter().map(|(id, _)| id)).join(", ")

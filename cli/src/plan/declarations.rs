@@ -218,6 +218,7 @@ impl Planner<'_> {
         for warning in warnings {
             self.warn(sanitize::line(warning));
         }
+
         for DeclarationChange { action, key, field, detail } in changes {
             let action = match action {
                 DeclarationAction::Create => ChangeAction::Add,
@@ -227,6 +228,7 @@ impl Planner<'_> {
             let subject = field.as_ref().map_or_else(|| key.clone(), |field| format!("{key}.{field}"));
             self.describe(action, sanitize::line(&subject), sanitize::line(detail));
         }
+
         // The streams of a removed account cannot be kept.
         let can_be_kept = |key: &str| removed.iter().any(|removal| removal.key() == Some(key));
         if changes.iter().any(|change| change.action == DeclarationAction::Delete && can_be_kept(&change.key))
@@ -235,6 +237,7 @@ impl Planner<'_> {
                 "with --keep-undeclared, streams and consumers that leave the spec stay on the servers",
             );
         }
+
         self.warn_of_backups();
         if !effects.is_empty() {
             self.plan.summary.add_stream_effects(effects);

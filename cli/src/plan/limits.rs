@@ -210,6 +210,7 @@ impl StoreKind {
             Self::File => ("max_file_store", store.file),
             Self::Memory => ("max_memory_store", store.memory),
         };
+
         let node = &store.node_id;
         let mut reserved = 0_u64;
         let mut sizes = Vec::new();
@@ -223,6 +224,7 @@ impl StoreKind {
         if limit >= usage.limit_bytes || (usage.used_bytes < limit && reserved <= limit) {
             return None;
         }
+
         sizes.sort_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
         let names: Vec<_> =
             sizes.iter().map(|(bytes, name)| format!("{name} ({})", format_bytes(*bytes))).collect();

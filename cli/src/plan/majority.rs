@@ -78,6 +78,7 @@ impl Planner<'_> {
                     || drift.stopped.contains(node) && !drift.powered_off.contains(node)
             })
         };
+
         // The operator has already declared these members dead, and now resumes or cancels that command.
         let declared_dead = journal::resumable(&observed.document).flat_map(|operation| match operation {
             _ if !target.covers(&operation) => Vec::new(),
@@ -87,6 +88,7 @@ impl Planner<'_> {
             _ => Vec::new(),
         });
         let declared_dead: Vec<NodeId> = declared_dead.collect();
+
         let is_excused = |node: &&NodeId| {
             let is_removed = target.leaving.contains(node);
             // Any member can sign a tombstone, so one counts only if the operator removes that node.

@@ -157,6 +157,7 @@ impl Target {
 impl Planner<'_> {
     pub(super) fn clean_up(&mut self) {
         let Some(drift) = &self.observed.drift else { return };
+
         let mut leftovers = drift.leftovers.clone();
         // The tombstone of such a member may be a replay, so its machine stays until the operator removes it.
         leftovers.retain(|leftover| {
@@ -166,6 +167,7 @@ impl Planner<'_> {
         for node in journal::unfinished_lockouts(&self.observed.document) {
             leftovers.retain(|leftover| leftover.id != node.as_str());
         }
+
         for OrphanedResource { kind, id } in &leftovers {
             self.describe(
                 ChangeAction::Remove,

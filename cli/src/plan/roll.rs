@@ -93,6 +93,7 @@ impl Planner<'_> {
             let mut operations = self.plan.operations.iter();
             operations.any(|operation| matches!(operation, Operation::RemoveNodes(removal) if removal.nodes.contains(node)))
         };
+
         let mut turns = Vec::new();
         for node in
             self.observed.members().into_iter().filter(|node| is_selected(node) && !is_removed_before(node))
@@ -109,6 +110,7 @@ impl Planner<'_> {
                 }
             }
         }
+
         turns.sort_by_key(|(rank, _)| *rank);
         Ok(turns.into_iter().map(|(_, node)| node).collect())
     }

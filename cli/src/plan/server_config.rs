@@ -135,6 +135,7 @@ fn describe_secrets(document: &ForestDocument, desired: &ServerConfig, summary: 
             summary.changes.push(change(name, "the server options get the forest's latest value"));
         }
     }
+
     let is_released =
         |name: &&str| document.server_rollout.uses(name) && !desired.secrets.contains_key(*name);
     for name in stored.into_keys().filter(is_released) {
@@ -160,11 +161,13 @@ fn keys_that_need_restart(
         |config: &ServerConfig| config.resolve().unwrap_or_default().for_server(server).start_only();
     let options = start_only(from).changes_to(&start_only(to));
     let mut keys: BTreeSet<_> = options.iter().map(|name| format!("server.{name}")).collect();
+
     let effective =
         |section: JetStreamSection| JetStreamSection { sync: Some(section.sync_policy()), ..section };
     if server == ConfiguredServer::Engine && effective(from.jetstream) != effective(to.jetstream) {
         keys.insert("jetstream".to_owned());
     }
+
     if server == ConfiguredServer::Ingress {
         let [before, after] = [from, to].map(|config| config.resolve().unwrap_or_default());
         // The agent derives the ingress server's `max_pending` and some of its mappings from these options.

@@ -294,6 +294,7 @@ fn require_managed_firewalls(spec: &ForestSpec, observed: &ObservedForest) -> Re
     let reports =
         observed.nodes.values().filter(|node| !node.is_departing).filter_map(|node| node.report.as_ref());
     let nodes: Vec<_> = reports.filter(is_unmanaged).map(|report| &report.node_id).collect();
+
     let (cause, next) = if spec.provider == Some(MachineProviderKind::Local) {
         ("a local forest has no firewall".to_owned(), "remove the key")
     } else if nodes.is_empty() {

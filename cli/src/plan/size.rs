@@ -21,6 +21,7 @@ impl Plan {
         });
         let recorded: Vec<_> = self.operations.iter().filter(|operation| operation.is_recorded()).collect();
         let accounts = document.server_accounts().len();
+
         let (problem, next) = if accounts > MAX_ACCOUNTS {
             let problem = format!(
                 "the forest would have {accounts} accounts, including removed ones, but the limit is {MAX_ACCOUNTS}"

@@ -118,6 +118,7 @@ impl ForestRecord {
         if registry.forest(forest).is_none() && registry.entries(forest).is_empty() {
             return Ok(None);
         }
+
         let copy = Self::from_registry(registry, forest);
         let Ok(document) = share.read_signed(forest) else {
             return Ok(Some(copy.unwrap_or_else(|| Self::unmanaged(forest, Vec::new()))));
@@ -129,6 +130,7 @@ impl ForestRecord {
             let present = nodes.into_iter().filter(|node| registry.tombstone(forest, node).is_none());
             return Ok(Some(Self::unmanaged(forest, present.collect())));
         };
+
         // Another machine may have planted a new forest of this name, whose document this machine cannot verify.
         let is_other_forest = |copy: &Self| {
             copy.provisioning_id != signed.provisioning_id && share.check_offered_document(forest).is_err()

@@ -184,6 +184,7 @@ impl OperationLock {
         if self.is_for_emergency() {
             return std::future::pending().await;
         }
+
         let mut states = self.state.subscribe();
         let cause = loop {
             let state = *states.borrow_and_update();
@@ -199,6 +200,7 @@ impl OperationLock {
                 }
             }
         };
+
         let message = format!("stopped, because this command has lost the forest's operation lock: {cause}");
         let next = "check `morpheus status FOREST`, and run this command again to resume";
         CliError::new(Reason::Busy, message).with_next(next)

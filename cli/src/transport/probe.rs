@@ -381,6 +381,7 @@ impl NodeProbeHttpClient {
         if port != target.health_port || target.ip.is_loopback() {
             return Ok(self.prepare_plain_request(address, path));
         }
+
         let url = format!("https://{address}/{path}");
         let setup_error = |cause: String| NodeProbeError::TlsSetup { url: url.clone(), cause };
         let trust = self
@@ -392,6 +393,7 @@ impl NodeProbeHttpClient {
             .document
             .key_of(&target.node)
             .ok_or_else(|| setup_error("the signed document lists no key for this node".to_owned()))?;
+
         let client = self.tls_client(key).map_err(|err| setup_error(root_cause_message(&err)))?;
         Ok(NodeProbeHttpRequest {
             client,

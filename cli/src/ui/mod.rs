@@ -114,10 +114,12 @@ impl Ui {
     ) -> Self {
         let args: Vec<_> = args.into_iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
         let suggestions = SuggestionContext::new(args.first(), global.config.as_deref(), env);
+
         warnings::set_coloured(colour::is_enabled(&io::stderr(), env));
         if global.verbose {
             log::init();
         }
+
         Self {
             json: global.json,
             assume_yes: global.yes,

@@ -88,12 +88,14 @@ impl CreateBackupArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let forest = opened.locate().await;
         let node = forest.select_working_node("take a backup").await?;
+
         let progress = &mut cx.ui.progress();
         progress.set_resume_hint(InterruptedCommandHint {
             notice: "the unfinished backup is discarded, and earlier backups are unchanged".to_owned(),
             resume_command: cx.ui.command_with(&[]),
             undo_command: None,
         });
+
         let CreatedBackup { manifest, path } = match &self.to {
             Some(place) => self.create_in(&forest, &node, &self.open_place(place, cx)?, progress).await?,
             None => {

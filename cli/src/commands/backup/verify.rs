@@ -85,14 +85,17 @@ pub(super) async fn run(args: &VerifyBackupArgs, cx: &CliCommandContext<'_>) -> 
         let next = "add --checksums-only to check the backup's files, or run this command on Linux";
         return Err(CliError::new(Reason::NotSupported, message).with_next(next));
     }
+
     let backup = OpenedBackup::open(&args.forest, &args.from, &args.content, cx)?;
     let OpenedBackup { repository, manifest, .. } = &backup;
     let other_signer = check_document(&backup)?;
+
     let mut results = if args.checksums_only || backup.snapshots.is_empty() {
         backup.snapshots.iter().map(|snapshot| compare_checksums(repository, &snapshot.stream)).collect()
     } else {
         args.restore_locally(&backup, cx).await?
     };
+
     // A restore does not read the metadata file. The other files have been compared with their digests by now.
     for stream in &manifest.streams {
         let sound = results.iter_mut().find(|result| result.name == stream.name && result.problem.is_none());
@@ -101,6 +104,7 @@ pub(super) async fn run(args: &VerifyBackupArgs, cx: &CliCommandContext<'_>) -> 
             repository.copy_checked(&stream.path(SnapshotFileKind::Metadata), stream.metadata, io::sink());
         result.problem = check.err().map(|err| err.message);
     }
+
     Ok(args.build_output(&backup, &results, other_signer.as_ref()))
 }
 
@@ -140,11 +144,13 @@ impl VerifyBackupArgs {
             None => search_local_binary(NodeBinaryKind::Agent, cx.env).await?,
         });
         command.arg(SUBCOMMAND).env_clear();
+
         let version = backup.server_version();
         let server_binary = match &self.engine_binary {
             Some(path) => resolve_file(path, "--engine-binary")?,
             None => find_server_for_snapshots(&self.forest.id, version, load_config(cx)?.engine, cx).await?,
         };
+
         // The system's temporary directory is often in memory, and too small for a stream.
         let cache = || Some(cx.env.xdg_dir("XDG_CACHE_HOME", ".cache")?.join("morpheus"));
         let dir = self
@@ -155,6 +161,7 @@ impl VerifyBackupArgs {
         atomic_file::create_private_dir(&dir)?;
         let scratch_dir =
             std::path::absolute(&dir).map_err(|err| CliError::local_io("resolve", &dir, &err))?;
+
         let request = VerifySnapshots { snapshots: backup.snapshots.clone(), server_binary, scratch_dir };
         let files = RpcFileAccess::Read(&backup.repository, &backup.snapshots);
         rpc::call(command, "verification", request, files, &mut cx.ui.progress()).await

@@ -260,6 +260,7 @@ impl<'a> PageDataCollector<'a> {
             .filter_map(|probe| Some((&probe.target.node, probe.report()?)))
             .filter(|(_, report)| report.status != HealthStatus::Fail)
             .min_by_key(|(_, report)| (report.leader.is_none(), report.status));
+
         let reading = SectionReading::new(match best_node {
             Some(_) if self.source().provider.kind().is_none() => {
                 let message = "morpheus did not plant this forest and cannot list its clients; each server lists \
@@ -271,6 +272,7 @@ impl<'a> PageDataCollector<'a> {
                 Err(CliError::new(Reason::AgentUnreachable, "cannot list the clients, because no node is up"))
             }
         });
+
         let failure = reading.result.as_ref().err().map(|error| error.reason);
         self.publish(|page_data| page_data.clients = Some(reading));
         failure
@@ -296,6 +298,7 @@ impl<'a> PageDataCollector<'a> {
         let record = ForestRecord::require_live(provider.registry_client(), &registry, &forest)?;
         let source = LocatedForest::locate(provider, &registry, record).await;
         self.source.replace(Rc::new(source));
+
         let env = provider.env.clone();
         let read = move |share: &RegistryClient| {
             share.read_signed(&forest).map(|document| (is_command_running(share, &document, &env), document))

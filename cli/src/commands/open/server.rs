@@ -57,6 +57,7 @@ impl LocalPageServer {
         };
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
+
         let state = PageHandlerState {
             page_path: random_path(),
             single_use_path: random_path(),
@@ -66,6 +67,7 @@ impl LocalPageServer {
         };
         let url = format!("http://{address}{}", state.page_path);
         let single_use_url = format!("http://{address}{}", state.single_use_path);
+
         let router = Router::new().fallback(get(respond)).with_state(Arc::new(state));
         let task = JoinSet::from_iter([axum::serve(listener, router).into_future()]);
         Ok(Self { url, single_use_url, _task: task })

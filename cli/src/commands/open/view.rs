@@ -191,6 +191,7 @@ fn render_streams(inventory: &StreamInventory, context: SectionContext<'_>) -> S
     let mut streams = inventory.streams_by_urgency();
     // A diverged stream counts as available, but must not be hidden behind larger ones.
     streams.sort_by_key(|stream| std::cmp::Reverse(stream_state(stream, problems).0));
+
     let body = html! {
         (render_table(&STREAM_COLUMNS, streams.iter().copied().take(MAX_ROWS).map(|stream| stream_cells(stream, problems))))
         @if streams.len() > MAX_ROWS {
@@ -232,6 +233,7 @@ fn stream_cells(stream: &InventoryStream, problems: &[StreamProblem]) -> [Markup
     let (shown, hidden) = subjects.split_at(MAX_SUBJECTS.min(subjects.len()));
     let lacks_replicas = replication.scaled_down_from.is_some()
         || replication.desired_replicas != Some(replication.replicas.len());
+
     [
         html! { (stream.name) small { (shown.join(", ")) @if !hidden.is_empty() { " and " (hidden.len()) " more" } } },
         tone.render_badge(&label),

@@ -142,6 +142,7 @@ impl Recovery {
         if let (Some(previous), None) = (&self.previous, &self.machine_keys) {
             return recovered_instance(previous, key);
         }
+
         let mut previous = self.previous;
         if let Some(previous) = &mut previous {
             // A thief may have invented the members that have no machine.
@@ -151,6 +152,7 @@ impl Recovery {
                 previous.revoke(node);
             }
         }
+
         let keys = self.machine_keys.iter().flatten();
         let mut next = fresh_instance(&record.id, self.first_instance, previous.as_ref(), keys, key)?;
         next.spec.hetzner.ssh_keys.extend(self.ssh_key);
@@ -184,6 +186,7 @@ fn describe_discarded(document: Option<&ForestDocument>) -> String {
         return "no document can be verified, so the spec, users, variables and any store key will be discarded; \
                 to keep more, run `morpheus auth operator trust FOREST KEY` with the lost key first".to_owned();
     };
+
     let mut text = format!(
         "the users and variables will be discarded, and so will `clients`, `monitoring_from`, `ports`, `backup`, `notify` and `server` in the spec{}",
         if document.is_sealed() {
@@ -192,6 +195,7 @@ fn describe_discarded(document: Option<&ForestDocument>) -> String {
             ", except for the store key"
         }
     );
+
     let mut kept = dispatch::describe_signed_machines(document);
     for (path, contents) in document.engine_files.iter() {
         kept.push(format!("engine file {path} with SHA-256 {}", Sha256::digest(contents)));

@@ -31,6 +31,7 @@ fn describe<'a>(policies: impl Iterator<Item = (&'a str, &'a str)>, runs_nimsfor
             .map(|(policy, nodes)| format!("{policy} on {}", nodes.join(", ")))
             .collect(),
     };
+
     let meaning = if runs_nimsforest {
         "a power failure can lose what NimsForest has stored since the last sync"
     } else if nodes_by_policy.keys().all(|policy| policy.parse() == Ok(JetStreamSyncPolicy::Always)) {

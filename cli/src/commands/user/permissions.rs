@@ -116,11 +116,13 @@ impl UserSpecArgs {
             let next = "choose another name, or run `morpheus user remove FOREST NAME` first";
             return Err(CliError::usage(message).with_next(next));
         }
+
         let mut user = current.cloned().unwrap_or_default();
         user.system |= self.system;
         replace_if(!self.key.is_empty(), &mut user.keys, self.key.clone());
         replace_if(!self.protocol.is_empty(), &mut user.protocols, self.protocol.clone());
         user.password = self.password_env.as_ref().map(|name| format!("${{{name}}}")).or(user.password);
+
         if self.unrestricted {
             let UserSpec { password, keys, protocols, .. } = user;
             return Ok(UserSpec { password, keys, protocols, unrestricted: true, ..UserSpec::default() });
@@ -147,6 +149,7 @@ impl GrantArgs {
             let all = subject_rules(&[">"], &[]);
             (user.unrestricted, user.publish, user.subscribe) = (false, all.clone(), all);
         }
+
         let buckets = |grants: &[(String, BucketAccess)]| grants.iter().cloned().collect();
         replace_if(changes_publish, &mut user.publish, subject_rules(&self.publish, &self.deny_publish));
         replace_if(

@@ -39,9 +39,11 @@ impl DeploymentState {
         if let Some(report) = reports.iter().find(|report| is_behind(report)) {
             return Self::Undelivered(report.node_id.clone());
         }
+
         let active = reports.iter().find(|report| report.role == NimsforestRole::Active);
         let Some(report) = active else { return Self::Moving };
         let node = report.node_id.clone();
+
         // The engine's progress also covers its files and variables. Without it, the process may have the old ones.
         let state =
             report.server_config.filter(|loaded| loaded.counter >= counter).map(|loaded| loaded.state);

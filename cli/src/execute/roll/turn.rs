@@ -64,6 +64,7 @@ impl<'a> NodeTurn<'a> {
         let progress = &mut ProgressReporter::silent();
         let mut turn = Self { roll, target: forest.target(node.as_str())?, before: None };
         turn.before = turn.report(executor).await;
+
         let stops_server = roll.restarted.contains(node) && !turn.was_down();
         if stops_server {
             require_quorum_without(executor, node, roll).await?;
@@ -80,6 +81,7 @@ impl<'a> NodeTurn<'a> {
                 }
             }
         }
+
         forest.call(node, rpc::OpenGate { announced: executor.announced.clone() }, progress).await?;
         Ok(turn)
     }

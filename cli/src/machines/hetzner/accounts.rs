@@ -167,6 +167,7 @@ impl StorageBoxSubaccountManager {
             let cause = "timed out waiting for a subaccount to become ready";
             poller.pause_or(self.invalid_response_error(cause)).await?;
         }
+
         let (id, action) = self
             .api
             .create_subaccount(storage_box, &self.home_dir, description, password, labels, access_settings)

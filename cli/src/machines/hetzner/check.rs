@@ -164,6 +164,7 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
         Ok(provider) => provider,
         Err(err) => return checks.record("storage", "registry", Err(err)),
     };
+
     let url = provider.location.url("");
     match provider.registry_client.directory_exists() {
         Ok(true) => {
@@ -176,6 +177,7 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
         }
         Err(err) => return checks.record("storage", "directory", Err(err)),
     }
+
     let registry = provider.registry_client.read_or_empty();
     checks.record(
         "storage",

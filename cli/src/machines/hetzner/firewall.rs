@@ -175,9 +175,11 @@ impl HetznerProvider {
                 .map(|firewall| (firewall, policy.updated_rules(&inventory.servers, &firewall.rules)))
                 .find(|(firewall, rules)| !are_rules_equivalent(&firewall.rules, rules));
             let Some((firewall, rules)) = outdated else { return Ok(()) };
+
             let actions = api.set_rules(firewall.id, &rules).await?;
             api.wait_for_success(actions, UPDATE_TIMEOUT).await?;
         }
+
         let message = format!(
             "Hetzner Cloud: another command keeps changing the firewall {}",
             forest_labels.firewall_name()

@@ -59,9 +59,11 @@ impl HetznerPreflightResult {
             describe(&self.servers.offers[0]),
             describe(offer)
         );
+
         if self.ui.ask_unless_assume_yes(&format!("{situation}\norder it?")) {
             return Ok(());
         }
+
         let message = format!("{situation}; it was not ordered");
         let next = "add --yes to accept its price, or try again later";
         Err(CliError::new(Reason::ConfirmationNeeded, message).with_next(next))

@@ -23,6 +23,7 @@ pub(super) fn render(
     preflight: &HetznerPreflightResult,
 ) -> Result<Option<CloudPlantPreview>, CliError> {
     let Some(first) = nodes.first() else { return Ok(None) };
+
     let binaries = &preflight.files.binaries;
     let launch_options = &record.launch_options;
     let inputs = CloudInitDataInputs {
@@ -36,6 +37,7 @@ pub(super) fn render(
         || (SmbShare { password: MASK.into(), ..provider.share.clone() }, provider.location.clone());
     let (share, location) = example.unwrap_or_else(configured_account);
     let user_data = inputs.render(first, &share, &location, MASK.into(), MASK.into())?;
+
     Ok(Some(CloudPlantPreview {
         nodes: nodes.to_vec(),
         currency: preflight.servers.currency.clone(),

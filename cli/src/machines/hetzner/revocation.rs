@@ -54,6 +54,7 @@ impl HetznerProvider {
         let labels = record.forest_labels();
         let servers = self.list_servers(record).await?;
         let server = servers.iter().find(|server| server.name == node.as_str());
+
         let account_result =
             self.delete_node_accounts(&labels, &servers, |other| other == node.as_str()).await;
         if let Some(server) = server.filter(|server| server.status != CloudServerStatus::Off) {
@@ -61,6 +62,7 @@ impl HetznerProvider {
             api.wait_for_success([api.power_off(server.id).await?], SERVER_DELETE_TIMEOUT).await?;
         }
         account_result?;
+
         let Some(server) = server else {
             return Ok(Some(NO_SERVER_INSTRUCTIONS.to_owned()));
         };

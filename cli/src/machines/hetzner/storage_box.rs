@@ -116,6 +116,7 @@ fn order_cheapest(
         let next = "choose another location with --location";
         CliError::new(Reason::ConfigInvalid, message).with_next(next)
     })?;
+
     let size = box_type.size >> 40;
     let setup_fee = setup_fee.net.parse::<f64>().ok().filter(|fee| *fee > 0.0);
     let setup_fee =

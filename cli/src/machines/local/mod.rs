@@ -115,6 +115,7 @@ impl LocalForestProvider {
         if registry.forest(forest).is_some() {
             return Ok(());
         }
+
         let nodes = self
             .nodes_with_directory(forest)
             .into_iter()
@@ -123,6 +124,7 @@ impl LocalForestProvider {
         if nodes.is_empty() {
             return Ok(());
         }
+
         let message = format!(
             "forest {forest} is missing from the registry but has nodes running on this machine: {}",
             nodes.join(", ")

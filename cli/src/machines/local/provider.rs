@@ -113,6 +113,7 @@ impl Machines for LocalForestProvider {
                 drift.stopped.push(node.clone());
             }
         }
+
         for orphan in forest.nodes.orphans.iter().filter(|orphan| !record.is_signed_member(&orphan.id)) {
             if orphan.node().is_some_and(|node| !self.has_running_process(&record.id, &node)) {
                 drift.leftovers.push(orphan.clone());

@@ -151,6 +151,7 @@ impl SshConnection {
             .split_inclusive('\n')
             .filter(|line| !ROUTINE_LINES.iter().any(|start| line.starts_with(start)));
         let printed = sanitize::line(lines.collect::<String>().trim());
+
         let (host, port) = split_port(&self.target.destination);
         let message = format!(
             "ssh to {} failed: {cause}{}",
@@ -245,6 +246,7 @@ impl SshConnection {
         tracing::debug!("running a script over ssh on {destination} with arguments {arguments:?}");
         let command = self.root_command(&[&["sh", "-c", script, "sh"], arguments].concat());
         let output = run_with_stdin(command, input).await.map_err(|err| self.spawn_error(&err))?;
+
         let stdout = String::from_utf8_lossy(&output.stdout);
         let stderr = String::from_utf8_lossy(&output.stderr);
         match (command_output(&stdout), output.status.code()) {

@@ -131,6 +131,7 @@ impl SshConnection {
         let dirs: Vec<&str> =
             EXECUTABLE_DIRS.into_iter().chain(WRITABLE_DIRS).chain(data_dir.as_deref()).collect();
         let text = self.run_script(CHECK_DIRS_SCRIPT, &dirs, b"").await?;
+
         let problems = text.lines().filter_map(|line| line.split_once(' '));
         let problems: Vec<String> = problems
             .filter(|(problem, dir)| *problem != "noexec" || EXECUTABLE_DIRS.contains(dir))
@@ -139,6 +140,7 @@ impl SshConnection {
         if problems.is_empty() {
             return Ok(());
         }
+
         let message = format!(
             "{}: {}; nothing was uploaded",
             self.target.destination,

@@ -241,6 +241,7 @@ impl SshProvider {
             .as_ref()
             .map(|artifact| artifact.to_download(REMOTE_ARTIFACT_DIR))
             .transpose()?;
+
         let (share, registry) = match &self.node_access {
             NodeRegistryAccessMethod::SmbShare(smb_share) => {
                 (Some(ShareSection::new(smb_share.source.clone(), smb_share.username.clone())), None)
@@ -249,6 +250,7 @@ impl SshProvider {
             NodeRegistryAccessMethod::BuiltIn => (None, None),
         };
         let built_in_share = if self.registry_client.is_built_in() { Some(true) } else { None };
+
         let node = AgentYaml::new(record.id.clone(), node.clone());
         Ok(AgentYaml { address: machine.peer_address.ip(), share, built_in_share, registry, ..node }
             .with_binaries(engine, witness))

@@ -329,6 +329,7 @@ fn installed_node_error(record: Option<&ForestRecord>, destination: &str, owner:
              machine, or see \"Reuse a machine\" in docs/guides/machines.md"
         ),
     };
+
     let node = sanitize::line(&owner.node_id);
     let message = format!("{destination} already hosts {node} of forest {forest}; nothing was changed");
     CliError::new(Reason::NotSupported, message).with_next(next)

@@ -545,6 +545,7 @@ impl RegistryClient {
         {
             return Ok(Ok(open));
         }
+
         let mut keys = copy.map(|copy| copy.content().operators.clone()).unwrap_or_default();
         // A local forest works without a valid configuration, so the key is loaded only if it is needed.
         if file.signer().is_some_and(|signer| !keys.contains(&signer)) {

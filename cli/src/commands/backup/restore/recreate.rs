@@ -162,6 +162,7 @@ fn find_nimsforest(change: &mut Change<'_>, lost: &ForestDocument) -> Result<(),
     if named.named_engine().is_some() {
         return Ok(());
     }
+
     if let Some(signed) = deployment::section::<SignedBinaries>(lost)? {
         let find_copy =
             || ArtifactCache::find_in_any_forest(&signed.engine, cx.env).map(BinaryLocation::File);
@@ -174,6 +175,7 @@ fn find_nimsforest(change: &mut Change<'_>, lost: &ForestDocument) -> Result<(),
     if named.forest_binary.is_some() || load_config(cx)?.engine.kind == Some(EngineKind::Nimsforest) {
         return Ok(());
     }
+
     let message = format!(
         "forest {} ran NimsForest, whose binary is neither in the backup nor cached on this machine; nothing was \
          changed",

@@ -197,6 +197,7 @@ pub fn next_steps(
             names,
         });
     }
+
     // Create the supporting resources first, so that servers are behind the firewall from the start.
     let mut steps = prerequisite_steps(desired, inventory);
     if steps.is_empty()
@@ -204,6 +205,7 @@ pub fn next_steps(
     {
         steps = server_steps(desired, offer_count, inventory, failed_attempts, firewall.id)?;
     }
+
     let new_names = steps.iter().filter_map(|step| step.created_resource_name(desired));
     match new_names.into_iter().find(|name| failed_attempts.taken_names.contains(name)) {
         Some(name) => Err(ServerCreationBlocker::NameTaken(name)),

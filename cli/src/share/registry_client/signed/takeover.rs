@@ -95,9 +95,11 @@ pub(crate) fn fresh_instance<'a>(
         document.record_dropped_secrets(previous);
         document.retired_passwords.clone_from(&previous.retired_passwords);
     }
+
     for (node, key) in members {
         admit_node(&mut document, node, key)?;
     }
+
     // A thief may have invented former members, so their backups need consent from now on.
     for former in previous.into_iter().flat_map(ForestDocument::former_members) {
         if document.membership.state_of(&former.id).is_none()

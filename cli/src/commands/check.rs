@@ -1,5 +1,5 @@
-//! `morpheus config check`: verifies that the operator's machine is set up for remote forests, and suggests a fix for
-//! each problem.
+//! The arguments of `morpheus config check`, which verifies that the operator's machine is set up for remote forests,
+//! and suggests a fix for each problem.
 
 use clap::Args;
 

@@ -1,4 +1,5 @@
-//! Commits a signed document: waits until a majority of the members has stored exactly that one.
+//! Commits a signed document: waits until a majority of the members has stored exactly that one. It also resolves a
+//! fork of the document.
 //!
 //! ```text
 //!   read ──► commit the current document ──► sign its successor ──► commit that ──► sign the next one …

@@ -7,7 +7,8 @@
 //!                                                                                 └──► roll back, or leave the record
 //! ```
 //!
-//! An operation succeeds only when it has observed its result. The caller holds the forest's lock.
+//! An operation succeeds only when it has observed its result. The caller holds the lock of an existing forest, and the
+//! executor takes that of a new one.
 //!
 //! The methods of [`Executor`] maintain its own state: the signed document (`signing`, `commit`) and the streams that it
 //! guards (`data_guard`). Each operation is a function of its module.

@@ -1,4 +1,5 @@
-//! The checks of a plan that need the provider or a node. They run before anything is signed, and change no node.
+//! The checks of a plan that need the provider or a node. They run before anything is signed. They may copy new
+//! binaries to a node, but do not change what it runs.
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;

@@ -1,7 +1,8 @@
 //! Providers of machines: the local host, Hetzner Cloud, and existing machines that are reached over SSH.
 //!
-//! Only `dispatch` knows which one a forest uses. Everything else sees a [`Provider`]. A provider never decides who is
-//! a member or which binaries run: both are signed before it is asked to do anything.
+//! `dispatch` finds the one that a forest uses. Commands see a [`Provider`], and ask for its kind where the providers
+//! differ. A provider never decides who is a member or which binaries run: both are signed before it is asked to do
+//! anything.
 
 pub(crate) mod backups;
 pub(crate) mod binary_selection;

@@ -1,4 +1,5 @@
-//! Resolves `--from` to a verified backup, and decrypts the keys of its snapshots.
+//! Resolves `--from` to a verified backup, and decrypts the keys of its snapshots. It also finds damage to a forest's
+//! recent backups.
 
 pub(crate) mod instances;
 mod latest;

@@ -1,4 +1,5 @@
-//! Reads the state of a forest. Nothing here changes a node or a machine.
+//! Reads the state of a forest. Nothing here changes a node or a machine, except that `signed_document` can deliver a
+//! document for the executor.
 
 pub(crate) mod backup;
 mod catch_up;

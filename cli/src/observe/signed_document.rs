@@ -1,4 +1,5 @@
-//! Reads the signed document from a forest's members. `majority` has the rule, and `execute::commit` is the counterpart.
+//! Reads the signed document from a forest's members, and delivers it to them. `majority` has the rule, and
+//! `execute::commit` is the counterpart.
 //!
 //! A client of the share can replace the document with an older one, and a machine without a newer copy cannot notice
 //! that. The nodes can, so they are asked. What they send is verified like any other file, and a minority of them

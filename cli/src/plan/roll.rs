@@ -1,4 +1,5 @@
-//! The rules of all rolling changes: the order of the nodes, and the refusal to begin with a node that cannot take its turn.
+//! The rules of all rolling changes: the order of the nodes, and the refusal to begin with a node that cannot take its
+//! turn. It also plans restarts and reboots.
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;

@@ -1,4 +1,4 @@
-//! Decides when the built-in share moves, and where to.
+//! Decides when the built-in share moves, and where to. It also checks that scheduled backups have a target.
 //!
 //! A share that is unavailable moves before anything else, because the target is signed on it. One whose host leaves moves
 //! just before that, when any successor is running.

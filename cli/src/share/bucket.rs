@@ -1,8 +1,9 @@
 //! Opens the buckets that hold backups, and chooses the credentials.
 //!
 //! morpheus reads a forest's own bucket with the nodes' credentials, which are sealed in the signed document. The
-//! operator's own come from the environment variables that the AWS tools use. They serve where there is no document, and
-//! for deleting, which the nodes need not be allowed to do. They never leave this machine.
+//! operator's own come from the environment variables that the AWS tools use. They serve where there is no document,
+//! for `backup create --to`, and for deleting, which the nodes need not be allowed to do. They never leave this
+//! machine.
 
 use std::sync::Arc;
 

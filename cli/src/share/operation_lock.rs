@@ -5,8 +5,9 @@
 //!                                  └── taken over, or not renewed for 50 s ──► lost: the command stops
 //! ```
 //!
-//! `commands::lock_policy` says which commands need the lock, `machines::context` takes it, and `runtime` releases
-//! it. The lock coordinates operators and grants no authority, because every node can write its `file`.
+//! `commands::lock_policy` says which commands need the lock, `machines::context` takes it for those that need it from
+//! the start, and `runtime` releases it. The lock coordinates operators and grants no authority, because every node can
+//! write its `file`.
 
 mod file;
 #[cfg(test)]

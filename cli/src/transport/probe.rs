@@ -1,8 +1,9 @@
 //! Probes nodes over HTTP: the agent's `/health` and the engine's `/varz`. All nodes are probed concurrently, with
 //! short timeouts and never through a proxy.
 //!
-//! A successful response from an agent is authenticated: it came over TLS with the key that the document lists,
-//! through ssh, or over loopback. The engine's monitoring port has no TLS, so its responses are only displayed.
+//! A successful response from an agent is authenticated: it came over TLS with the key that the document lists, through
+//! ssh, or over loopback. The engine's monitoring port has no TLS, so a response that has crossed a network is only
+//! displayed, and taken as a sign that the server is running.
 //!
 //! An agent trusts requests through ssh and over loopback. Those over TLS carry a view token, so that it trusts them too.
 

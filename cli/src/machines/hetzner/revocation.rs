@@ -1,5 +1,5 @@
-//! Cuts a compromised cloud server off. Everything here comes from the Hetzner API or from the signed document, and
-//! nothing from what a node can write.
+//! Cuts a compromised cloud server off. The servers come from the Hetzner API. The registry, which nodes can write,
+//! only helps to choose among forests of the same name.
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::Registry;

@@ -1,7 +1,7 @@
 //! Decides what to do on a machine, from what is on it and what the inventory says. This module does no I/O.
 //!
-//! The store of a node that has been installed once is never moved, and an agent.yaml that is on the machine is never
-//! replaced.
+//! The store of a node that has been installed once is never moved, and an agent.yaml that is on the machine is edited
+//! rather than generated again.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

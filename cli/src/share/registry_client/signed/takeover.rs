@@ -1,5 +1,5 @@
-//! Signs documents where the usual chain of trust is broken: after the loss of a key, and while an
-//! attacker holds the share or no node serves it.
+//! Signs documents where the usual chain of trust is broken: after the loss of a key, and while an attacker holds the
+//! share or no node serves it. It also prepares the next root CA, and marks the roots as exposed.
 
 use std::sync::atomic::Ordering;
 

@@ -38,6 +38,7 @@ fn validate_id(text: &str) -> Result<(), InvalidIdError> {
     if text.is_empty() {
         return Err(InvalidIdError::Empty);
     }
+
     let length = text.chars().count();
     for (index, c) in text.chars().enumerate() {
         let position = index + 1;
@@ -51,6 +52,7 @@ fn validate_id(text: &str) -> Result<(), InvalidIdError> {
         };
         return Err(InvalidIdError::InvalidCharacter { id: text.to_owned(), found, position });
     }
+
     if text.len() > MAX_ID_LEN {
         return Err(InvalidIdError::TooLong(text.to_owned()));
     }

@@ -155,6 +155,7 @@ impl EngineOwnedDir {
                 "directories are nested more than {MAX_DEPTH} levels deep"
             )));
         }
+
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = rustix::fs::openat(&self.fd, name, flags, Mode::empty()).map_err(|err| {
             match self.file_type(name) {

@@ -33,6 +33,7 @@ impl NatsClient {
         if account == DEFAULT_ACCOUNT {
             return Ok(self.clone());
         }
+
         let OtherAccounts { logins, connections } = &self.other_accounts;
         let Some(logins) = logins.as_ref().filter(|logins| logins.accounts.contains(account)) else {
             return Err(NatsServerRequestError::new(
@@ -40,10 +41,12 @@ impl NatsClient {
                 "the forest has no such account",
             ));
         };
+
         let mut connections = connections.lock().await;
         if let Some(client) = connections.get(account).filter(|client| client.is_connected()) {
             return Ok(client.clone());
         }
+
         // Unboxed, the connection attempt would be part of the future of every request.
         let client = Box::pin(self.connect_again(&logins.key, account, API_REQUEST_TIMEOUT)).await?;
         connections.insert(account.to_owned(), client.clone());

@@ -340,6 +340,7 @@ impl NatsClient {
                 Ok(Err(err)) => return Err(to_error(NatsRequestErrorCause::other(err))),
                 Ok(Ok(message)) => message,
             };
+
         // The server acknowledges a chunk of a larger transfer with an empty response.
         let mut json: &[u8] = if message.payload.is_empty() { b"null" } else { &message.payload };
         let mut decompressed = Vec::new();
@@ -349,6 +350,7 @@ impl NatsClient {
             result.map_err(|err| to_error(NatsRequestErrorCause::other(err)))?;
             json = &decompressed;
         }
+
         serde_json::from_slice(json).map_err(|err| to_error(NatsRequestErrorCause::other(err)))
     }
 
@@ -435,6 +437,7 @@ impl CachedNatsClient {
             if !nats.is_connected() {
                 return Err(connect_error(nats.addr, "not connected; reconnecting"));
             }
+
             let may_reconnect = self
                 .last_reconnect
                 .is_none_or(|last_reconnect| last_reconnect.elapsed() >= MIN_RECONNECT_INTERVAL);
@@ -448,6 +451,7 @@ impl CachedNatsClient {
             }
             return Ok(nats.clone());
         }
+
         self.cached = None;
         let nats = Self::connect(addr, user, request_timeout).await?;
         self.cached = Some((addr, user.cloned(), nats.clone()));

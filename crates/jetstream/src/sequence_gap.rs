@@ -102,9 +102,11 @@ pub async fn close_gap(
         Some(gap) if gap.obstacle.is_none() => gap,
         other => return Ok(other),
     };
+
     let (nats, name) = &nats.resolve(stream).await?;
     let target = TargetStream { nats, name };
     let paused = retry(|| target.begin()).await?;
+
     let fill = async {
         // A filter does not protect a consumer, because it redelivers a lost message by its sequence number.
         target.set_paused(&paused, true).await?;
@@ -112,6 +114,7 @@ pub async fn close_gap(
         Ok(())
     };
     let filled = fill.await;
+
     // The consumers must also resume if the stream has refused the fillers.
     retry(|| target.purge_fillers()).await?;
     target.set_paused(&paused, false).await?;
@@ -154,10 +157,12 @@ impl TargetStream<'_> {
         if let Some(option) = options.into_iter().find(|key| config[key] == true || config[key].is_object()) {
             return Ok(Some(format!("it has the option {option}")));
         }
+
         // Once the stream has reached a consumer's ack floor, the server removes everything below that.
         if !info.config.has_limits_retention() && info.state.messages > 0 {
             return Ok(Some("the server would delete its skipped messages as acknowledged".to_owned()));
         }
+
         let streams: Vec<StreamInfo> = self.nats.fetch_all_pages("STREAM.LIST").await?;
         let copy =
             streams.iter().find(|other| other.config.local_origins().any(|origin| origin == self.name));

@@ -181,12 +181,14 @@ pub async fn announce_server(
             return Err(nats.request_error(subject, "the meta leader has no general route to the server yet"));
         }
     }
+
     let subject = "$SYS.REQ.SERVER.PING";
     let filter = json!({"server_name": name, "exact_match": true}).to_string();
     nats.client()
         .publish(subject, filter.into())
         .await
         .map_err(|err| nats.request_error(subject, err.to_string()))?;
+
     // The server handles its pings in order, and the leader has one queue for statistics and `JSZ` requests.
     fetch_server_info(nats, name, request_timeout).await?;
     fetch_meta_group(nats, request_timeout).await.map(drop)

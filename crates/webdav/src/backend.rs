@@ -137,11 +137,13 @@ impl WebDavBackend {
                 }
             }
         }
+
         let has_succeeded =
             if method == "PROPFIND" { response.status == 207 } else { is_success(response.status) };
         if has_succeeded {
             return Ok(response);
         }
+
         let source = WebDavStatusError::new(method, &response).into();
         Err(RegistryBackendError { op, path, kind: error_kind(op, response.status), source })
     }
@@ -467,6 +469,7 @@ impl RegistryBackend for WebDavBackend {
             }
             read => read?,
         };
+
         let copy = format!("{LEASE_DIR}/{:016x}.copy", rand::random::<u64>());
         let headers =
             vec![("Destination", self.location.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
@@ -477,6 +480,7 @@ impl RegistryBackend for WebDavBackend {
             tracing::debug!(%err, "WebDAV COPY failed; reading the file again instead");
             return self.read(path);
         }
+
         let (bytes, _) = self.read(&copy)?;
         // The tag describes the first response, so it is valid only if the contents are the same.
         let tag = if bytes == first_read { tag } else { FileVersionTag::default() };

@@ -49,10 +49,12 @@ impl WebDavRegistryUrl {
         if dir.query().is_some() || dir.fragment().is_some() {
             return reject("the URL must not contain a `?` or a `#`", URL_FORMAT_HINT);
         }
+
         let file = dir.path_segments().and_then(|mut parts| parts.next_back()).map(percent_decode);
         let Some(file) = file.filter(|file| file.len() > ".json".len() && file.ends_with(".json")) else {
             return reject("the URL does not end in a JSON file name such as registry.json", URL_FORMAT_HINT);
         };
+
         if let Ok(mut parts) = dir.path_segments_mut() {
             parts.pop().push("");
         }

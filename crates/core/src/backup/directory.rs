@@ -82,6 +82,7 @@ impl BackupDirectory {
         let stat = rustix::fs::fstat(parent)?;
         let own = rustix::fs::fstat(entry)?;
         let parent_mode = Mode::from_raw_mode(stat.st_mode);
+
         let mut mode = owner_mode;
         for (may_write, shift) in [(Mode::WGRP, 3), (Mode::WOTH, 6)] {
             if parent_mode.contains(may_write) {
@@ -92,6 +93,7 @@ impl BackupDirectory {
             // Only its owner may delete a file in such a directory, so only the owner may overwrite it.
             mode = if owner_mode == DIR_MODE { mode | Mode::SVTX } else { mode - Mode::WGRP - Mode::WOTH };
         }
+
         // An SMB mount has one owner and mode for all files, and only root can give a file away.
         if mode != owner_mode {
             let _ = rustix::fs::fchmod(entry, mode);
@@ -102,6 +104,7 @@ impl BackupDirectory {
             let _ =
                 rustix::fs::fchown(entry, user, group).or_else(|_| rustix::fs::fchown(entry, None, group));
         }
+
         if self.defers_syncs { Ok(()) } else { sync_dir(parent) }
     }
 

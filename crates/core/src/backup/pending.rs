@@ -310,6 +310,7 @@ impl<'a> PendingBackup<'a> {
             );
             return Err(Fault::new(Reason::BackupStorage, message));
         }
+
         let repository = self.repository;
         repository
             .storage

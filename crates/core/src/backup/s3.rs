@@ -221,6 +221,7 @@ impl BackupStorage for S3Storage {
             if offset >= size {
                 return Ok(Vec::new());
             }
+
             let options =
                 GetOptions { range: Some((offset..offset + RANGE_BYTES).into()), ..GetOptions::default() };
             let bytes;
@@ -230,6 +231,7 @@ impl BackupStorage for S3Storage {
             })?;
             Ok(bytes.into())
         };
+
         Ok(Box::new(RangeReader::open(RANGE_BYTES, fetch)?))
     }
 

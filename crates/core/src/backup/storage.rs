@@ -113,6 +113,7 @@ pub fn map_concurrently<T: Sync, R: Send, E: Send>(
             results.push((index, work(item).inspect_err(|_| next.store(items.len(), Ordering::Relaxed))));
         }
     };
+
     let mut results = std::thread::scope(|scope| {
         // This thread works too, so a thread that cannot be started only makes the work slower.
         let spawn = |_| std::thread::Builder::new().spawn_scoped(scope, take_items).ok();
@@ -123,6 +124,7 @@ pub fn map_concurrently<T: Sync, R: Send, E: Send>(
         }
         results
     });
+
     results.sort_by_key(|(index, _)| *index);
     results.into_iter().map(|(_, result)| result).collect()
 }

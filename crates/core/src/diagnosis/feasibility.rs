@@ -19,9 +19,11 @@ pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
     if depends_on_operations && problem.remedy.action() != repair.action() {
         problem.remedy = repair;
     }
+
     if let Some(instruction) = find_prior_step(state, problem) {
         problem.remedy = state.instruct(&instruction);
     }
+
     // morpheus resumes and cancels operations even where it has no access to the machines.
     if state.provider.is_none() && !problem.has_reason(Reason::OperationInterrupted) {
         let next = adapt_commands(&problem.remedy.next, |command| {

@@ -193,6 +193,7 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
 fn stream_problem(state: &ForestState<'_>, problem: &StreamProblem) -> Problem {
     // Clients choose the names of streams, which must not be displayed as commands.
     let message = problem.describe().replace('`', "'");
+
     let mut remedy = problem.remedy(state.forest, state.needs_machine());
     let is_partial = match remedy.action() {
         Some(RemedyAction::Restore { streams, .. }) => problem.count > streams.len() as u64,
@@ -201,10 +202,12 @@ fn stream_problem(state: &ForestState<'_>, problem: &StreamProblem) -> Problem {
     if is_partial {
         remedy = remedy.followed_by("; then check again, because each of them may need a step of its own");
     }
+
     // The message has room for only the first names.
     let others = problem.names.iter().skip(streams::MAX_DESCRIBED_NAMES);
     let others = others.map(|name| sanitize::line(&format!("{name} is affected too")).replace('`', "'"));
     let to_symptom = |message| Symptom { reason: problem.reason.clone(), nodes: Vec::new(), message };
+
     Problem {
         symptoms: others.map(to_symptom).collect(),
         status: problem.status,

@@ -24,6 +24,7 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
             of_forest(Reason::ForestEmpty, "the forest has no nodes", "clients cannot connect").failing(),
         ];
     }
+
     // A standby node is healthy on its own, so only the reports of all nodes show that the application is not running.
     if state.reports().filter(|report| report.role == NimsforestRole::Standby).count() == state.nodes.len() {
         return vec![of_forest(
@@ -32,6 +33,7 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
             "its input is not processed",
         )];
     }
+
     let nodes = state
         .nodes
         .iter()

@@ -21,6 +21,7 @@ impl StreamProblem {
         });
         let low: Vec<_> = low.collect();
         let (_, stream_bytes, disk) = low.first()?;
+
         let reason = if *stream_bytes > disk.used_bytes / 2 {
             Reason::DiskFilledByStreams
         } else {

@@ -223,6 +223,7 @@ impl NodeKey {
         let validity = ValidityPeriod::new(now, lifetime);
         // Signing needs only the name from the intermediate's certificate.
         let issuer = Issuer::new(intermediate_params(node, validity), self.issuer_key());
+
         let mut params = certificate_params(node.as_str(), validity);
         params.subject_alt_names = vec![SanType::DnsName(node.as_str().try_into()?)];
         for host in hosts {
@@ -236,6 +237,7 @@ impl NodeKey {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
+
         let certificate = params.signed_by(self.route_key(), &issuer)?.pem();
         Ok(ServerCertificate { certificate, key: self.route_key_pem(), validity })
     }

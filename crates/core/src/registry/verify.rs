@@ -118,6 +118,7 @@ impl Registry {
         let known = known.filter(|known| {
             known.forest == document.forest && known.first_instance == document.first_instance
         });
+
         let view = VerifiedRegistry {
             registry: self.clone(),
             tampering: Vec::new(),
@@ -130,6 +131,7 @@ impl Registry {
         };
         let known = known.map(|known| &known.registry);
         let mut verifier = RegistryVerifier { file: self, document, known, entries: Vec::new(), view };
+
         verifier.collect_entries();
         verifier.verify_tombstones();
         verifier.finish()

@@ -58,6 +58,7 @@ impl ForestDocument {
         public.spec.server = ServerOptions::default();
         public.server_rollout = ServerConfigRollout::default();
         public.engine_files = EngineFiles::default();
+
         if let Some(certificate) = &mut public.supplied_certificate {
             certificate.key = "".into();
         }

@@ -249,6 +249,7 @@ fn parse_host(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     if let Ok(address) = text.parse::<IpAddr>() {
         return Ok(address.to_string());
     }
+
     let is_label = |label: &str| {
         (1..=MAX_LABEL_LEN).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
@@ -262,6 +263,7 @@ fn parse_host(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
             "write a name such as nats.example.org, without a scheme, a port or a wildcard",
         ));
     }
+
     Ok(text.to_ascii_lowercase())
 }
 

@@ -244,6 +244,7 @@ impl StatusPage<'_> {
             .reports()
             .filter_map(|report| report.load.client_messages_per_second)
             .reduce(|sum, rate| sum + rate);
+
         let totals = [
             ("leader", "Meta leader", self.meta_leader().map(str::to_owned)),
             ("versions", "nats-server", Some(versions).filter(|versions| !versions.is_empty())),

@@ -60,6 +60,7 @@ impl RemovedDeclaration {
             }));
             removed.push(Self::Stream { key: declared.key(), stream });
         }
+
         let kept: BTreeMap<_, _> =
             after.declared_streams().map(|kept| (kept.stream_name(), kept.spec)).collect();
         removed.retain(|removal| match removal {

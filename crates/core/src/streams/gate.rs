@@ -142,6 +142,7 @@ impl<'a> GateCheck<'a> {
                 _ => false,
             }
         };
+
         let mut inventory = inventory.clone();
         inventory.streams.retain_mut(|stream| {
             let before = self.baseline.stream(&stream.name);

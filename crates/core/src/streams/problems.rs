@@ -160,12 +160,14 @@ impl StreamProblemTracker {
                 created: None,
             },
         };
+
         first.count = first.count.saturating_add(1);
         first.created = first.created.or(seen.created);
         // A problem from before the command stays, because it would otherwise seem to be resolved.
         if inputs.is_command_running && seen.may_be_work_in_progress() && !first.is_confirmed {
             first.time = now;
         }
+
         let is_doubtful = seen.is_absent && seen.nodes.is_empty() && first.count < MIN_SIGHTINGS_OF_ABSENCE;
         first.is_confirmed =
             now >= first.time + grace_period(seen.reason) && !is_doubtful && !seen.is_explained;

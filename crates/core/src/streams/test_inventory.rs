@@ -21,6 +21,7 @@ pub(crate) fn forest(nodes: &str, streams: Vec<InventoryStream>) -> StreamInvent
             }),
         }
     }
+
     inventory.completeness = match inventory.unread_nodes.is_empty() {
         true => InventoryCompleteness::Complete,
         false => InventoryCompleteness::Partial,
@@ -48,6 +49,7 @@ fn replication(states: &str) -> ReplicationState {
         suspicion: (state == '!').then_some(ReplicaSuspicion::MessageCount),
     };
     let replicas: Vec<_> = numbered(states).filter(|(_, state)| *state != '.').map(replica).collect();
+
     let running: Vec<_> = replicas.iter().filter(|replica| replica.is_running()).collect();
     let Some(first) = running.first() else { return ReplicationState::default() };
     let leader = (running.len() * 2 > replicas.len()).then(|| first.node_id.clone());
@@ -56,6 +58,7 @@ fn replication(states: &str) -> ReplicationState {
         Some(_) if running.len() < replicas.len() => DataAvailability::UnderReplicated,
         Some(_) => DataAvailability::Available,
     };
+
     ReplicationState {
         availability,
         desired_replicas: Some(replicas.len()),
@@ -83,6 +86,7 @@ pub(crate) fn configured_stream(name: &str, replicas: &str, config: serde_json::
         silent_origins: Vec::new(),
         consumers: Vec::new(),
     };
+
     if is_online {
         set_messages(&mut stream, 1, 100, 0);
     }
@@ -119,6 +123,7 @@ pub(crate) fn consumer(name: &str, replicas: &str, acknowledged: u64) -> Invento
         nimsforest_observer: false,
         mqtt_retained_feed: false,
     };
+
     let progress = ConsumerProgress {
         delivered_seq: acknowledged,
         ack_floor_seq: acknowledged,
@@ -127,6 +132,7 @@ pub(crate) fn consumer(name: &str, replicas: &str, acknowledged: u64) -> Invento
         undelivered: 0,
         push_bound: false,
     };
+
     InventoryConsumer {
         name: name.to_owned(),
         replication,

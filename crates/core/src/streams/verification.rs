@@ -112,6 +112,7 @@ impl ReplicaComparison {
         if digests.windows(2).all(|pair| pair[0] == pair[1]) {
             return;
         }
+
         let version = |digest: &Option<u64>| digest.and(digests.iter().position(|other| other == digest));
         let versions: MessageVersions = digests.iter().map(version).collect();
         if let Some(previous) = &self.previous {
@@ -120,6 +121,7 @@ impl ReplicaComparison {
                 return;
             }
         }
+
         self.is_in_range = true;
         match self.disputed.last_mut() {
             Some(range) if was_in_range && range.versions == versions => {

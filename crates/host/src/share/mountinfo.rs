@@ -33,6 +33,7 @@ pub fn parse(text: &[u8]) -> Vec<MountinfoEntry> {
 pub fn topmost<'a>(mounts: &'a [MountinfoEntry], path: &Path) -> Option<&'a MountinfoEntry> {
     let is_root =
         |mount: &MountinfoEntry| !mounts.iter().any(|other| other.id == mount.parent && other.id != mount.id);
+
     let mut current: Option<&MountinfoEntry> = None;
     let mut ancestors: Vec<_> = path.ancestors().collect();
     ancestors.reverse();
@@ -49,6 +50,7 @@ pub fn topmost<'a>(mounts: &'a [MountinfoEntry], path: &Path) -> Option<&'a Moun
             }
         }
     }
+
     current.filter(|mount| mount.mountpoint == path)
 }
 

@@ -399,6 +399,7 @@ impl SupervisorTask {
             log_flood: log.is_flooding,
             ..self.history.clone()
         };
+
         self.status.send_if_modified(|last| {
             let changed = *last != status;
             *last = status;

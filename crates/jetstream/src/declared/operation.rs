@@ -227,9 +227,11 @@ fn loosen(step: &StreamStep, present: &ExistingStream, needs_room: bool) -> Stre
     if needs_room && step.config.max_bytes < config.max_bytes {
         config.max_bytes = step.config.max_bytes;
     }
+
     if step.consumers.is_empty() {
         return config;
     }
+
     if step.config.has_limits_retention() {
         config.retention.clone_from(&step.config.retention);
     }

@@ -47,17 +47,20 @@ async fn trace(nats: &NatsClient, stream: &str, filter: &str) -> NatsResult<()> 
         |cause| NatsServerRequestError::new(format!("a message to {filter} for stream {stream}"), cause);
     let tokens: Vec<_> =
         filter.split('.').map(|token| if matches!(token, "*" | ">") { "_" } else { token }).collect();
+
     let inbox = nats.client().new_inbox();
     let mut events = nats
         .client()
         .subscribe(inbox.clone())
         .await
         .map_err(|err| to_error(NatsRequestErrorCause::other(err)))?;
+
     let mut headers = HeaderMap::new();
     headers.insert("Nats-Trace-Dest", inbox);
     headers.insert("Nats-Trace-Only", "true");
     let sent = nats.client().publish_with_headers(tokens.join("."), headers, "".into()).await;
     sent.map_err(|err| to_error(NatsRequestErrorCause::other(err)))?;
+
     // Each server on the path reports its part.
     while let Ok(Some(message)) = timeout(TRACE_TIMEOUT, events.next()).await {
         let report: Value = serde_json::from_slice(&message.payload).unwrap_or_default();

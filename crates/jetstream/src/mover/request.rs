@@ -251,15 +251,18 @@ impl<'a> MoveRequestSender<'a> {
         if setting.count > group.configured.count {
             self.readiness.get_or_init(|| self.observer.check_ready_for_replicas()).await.clone()?;
         }
+
         let mut info = hedge_request(|| self.nats.stream_info(&stream.name)).await?;
         // A scale-down keeps whichever replica leads.
         let has_same_leader = info.cluster.is_none_or(|cluster| Some(cluster.leader) == group.leader);
         if info.config.replica_setting() != group.configured || !has_same_leader {
             return Ok(());
         }
+
         info.config.set_replica_setting(setting);
         info.config.resume_interest();
         self.nats.send_stream_config(&stream.name, &info.config).await?;
+
         for server in dropping {
             // This is refused if the scale-down has already dropped the peer.
             let _ = self.change_peer("EVACUATE", &stream.name, server).await;

@@ -52,6 +52,7 @@ impl StoredConsumerState {
         let delivered =
             ConsumerPosition { consumer_seq: take_unsigned(rest)?, stream_seq: take_unsigned(rest)? };
         let mut state = Self { delivered, ack_floor, ..Self::default() };
+
         let pending_count = take_unsigned(rest)?;
         let base_seconds = if pending_count > 0 { take_signed(rest)? } else { 0 };
         // Sequences are relative to the ack floor, and wrap around if they are below it.
@@ -61,6 +62,7 @@ impl StoredConsumerState {
             let timestamp = base_seconds.checked_sub(take_signed(rest)?)?.checked_mul(NANOS_PER_SECOND)?;
             state.pending.insert(seq, PendingDelivery { sequence, timestamp });
         }
+
         for _ in 0..take_unsigned(rest)? {
             let seq = take_unsigned(rest)?.wrapping_add(ack_floor.stream_seq);
             state.redelivered.insert(seq, take_unsigned(rest)?);
@@ -75,6 +77,7 @@ impl StoredConsumerState {
             put_unsigned(&mut bytes, pair.consumer_seq);
             put_unsigned(&mut bytes, pair.stream_seq);
         }
+
         put_unsigned(&mut bytes, self.pending.len() as u64);
         let seconds = |delivery: &PendingDelivery| delivery.timestamp / NANOS_PER_SECOND;
         if let Some(base_seconds) = self.pending.values().map(seconds).max() {
@@ -85,6 +88,7 @@ impl StoredConsumerState {
                 put_signed(&mut bytes, base_seconds - seconds(delivery));
             }
         }
+
         put_unsigned(&mut bytes, self.redelivered.len() as u64);
         for (seq, count) in &self.redelivered {
             put_unsigned(&mut bytes, seq.wrapping_sub(self.ack_floor.stream_seq));

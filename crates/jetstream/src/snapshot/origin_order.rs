@@ -13,6 +13,7 @@ pub(crate) fn order_origins_first(
     let mut visited = BTreeSet::new();
     let mut ordered = Vec::new();
     let mut distances: BTreeMap<&str, usize> = BTreeMap::new();
+
     // The flag records whether the stream's origins have already been put on the stack.
     let mut stack: Vec<(&str, bool)> = streams.keys().rev().map(|name| (name.as_str(), false)).collect();
     while let Some((name, is_expanded)) = stack.pop() {
@@ -28,6 +29,7 @@ pub(crate) fn order_origins_first(
             stack.extend(origins.map(|(origin, _)| (origin.as_str(), false)));
         }
     }
+
     ordered.sort_by_key(|(name, _)| distances[name]);
     ordered
 }

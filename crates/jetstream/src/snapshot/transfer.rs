@@ -69,10 +69,12 @@ impl ChunkSource for SnapshotDownload {
         let chunk =
             chunk.map_err(|_| broken_off(format!("no data arrived for {} s", CHUNK_TIMEOUT.as_secs())))?;
         let chunk = chunk.ok_or_else(|| broken_off("the connection closed"))?;
+
         // The closing message is empty. Its status is 204 or absent after a success.
         if let Some(status) = chunk.status.filter(|status| status.as_u16() != 204) {
             return Err(broken_off(format!("{status} {}", chunk.description.unwrap_or_default())));
         }
+
         if let Some(reply) = chunk.reply {
             // Chunks are plain messages, which a reconnect can lose. The reply subject ends in the chunk's number.
             self.received_chunks += 1;

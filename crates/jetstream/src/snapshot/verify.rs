@@ -148,6 +148,7 @@ async fn compare_messages(
 ) -> Result<u64, SnapshotError> {
     archive::skip_preamble(&mut stored).await?;
     archive::skip_preamble(&mut served).await?;
+
     let mut equal_messages = 0;
     while let Some((original, stored_length)) = archive::peek_message(&mut stored).await?
         && let Some((restored, served_length)) = archive::peek_message(&mut served).await?
@@ -165,6 +166,7 @@ async fn compare_messages(
         stored.skip(stored_length);
         meter.advance(stored_length);
     }
+
     served.finish().await?;
     Ok(equal_messages)
 }

@@ -44,6 +44,7 @@ pub(crate) fn acquire<'a>(
             Ok(None) | Err(_) => backoff.wait(cx.clock),
         }
     };
+
     if let Some(prepared) = waiter.prepared {
         abandon(cx.backend, prepared);
     }

@@ -107,6 +107,7 @@ impl BalancePlan {
                 format_bytes(*bytes)
             ));
         }
+
         let mut led_by: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for LeaderTransfer { stream, consumer, to } in &self.leader_transfers {
             led_by.entry(to).or_default().push(format_subject(stream, consumer.as_deref()));
@@ -114,6 +115,7 @@ impl BalancePlan {
         lines.extend(
             led_by.iter().map(|(node, names)| format!("  leaders to {node}: {}", format_name_list(names))),
         );
+
         if !self.left_alone.is_empty() {
             lines.push("left alone:".to_owned());
         }
@@ -122,6 +124,7 @@ impl BalancePlan {
                 .iter()
                 .map(|(stream, cause)| format!("  {}: {cause}", format_subject(stream, None))),
         );
+
         lines.join("\n")
     }
 

@@ -211,6 +211,7 @@ impl MoveInputs<'_> {
         if count > 1 {
             self.ensure_consumer_copied(consumer)?;
         }
+
         let is_stream_complete = self.group().running_replicas() == self.group().configured.count;
         let detour = match self.protocol() {
             _ if is_queue(self.stream) => None,
@@ -224,6 +225,7 @@ impl MoveInputs<'_> {
             }
             _ => None,
         };
+
         let desired = desired_count(self.stream, consumer);
         ensure_setting(consumer, detour.map_or(setting, |count| ReplicaSetting::new(count, desired)))
     }

@@ -361,6 +361,7 @@ impl MoveInputs<'_> {
         if !self.stream.has_interest_retention() || !is_open {
             return send(request);
         }
+
         let mut copies = copies_of(self.inventory, &self.stream.name);
         if self.protocol() != ReplicaProtocol::Migrating {
             // With a mirror, 2.12.8 lost a third or more of the messages on every replica when it grew under traffic.
@@ -369,6 +370,7 @@ impl MoveInputs<'_> {
             }
             return send(request);
         }
+
         match copies.find(|copy| copy.replication.is_moving()) {
             Some(copy) => {
                 Err(MoveStep::Wait(format!("{}, which copies it, is changing its replicas", copy.name)))

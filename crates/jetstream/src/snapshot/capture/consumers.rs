@@ -161,14 +161,17 @@ impl<'a> ConsumerPositionTracker<'a> {
         if !is_counted {
             return;
         }
+
         let subject = String::from_utf8_lossy(message.subject);
         if !self.filters.is_empty() && !self.filters.iter().any(|filter| subjects_overlap(filter, &subject)) {
             return;
         }
+
         if is_undelivered {
             self.undelivered_messages += 1;
             return;
         }
+
         self.passed_messages += 1;
         if let Some(newest) = &mut self.newest_passed {
             newest.push_back(message.seq);

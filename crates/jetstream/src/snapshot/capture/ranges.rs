@@ -131,6 +131,7 @@ impl CapturedRanges {
         if seq <= reused_up_to {
             return MessagePlace::ReusedRange;
         }
+
         match self.written.last_mut() {
             Some(current) if current.bytes < self.full_range_bytes && current.first_seq > reused_up_to => {
                 let mut seqs = *current;

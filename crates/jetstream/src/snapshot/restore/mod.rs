@@ -168,13 +168,16 @@ impl PreparedRestore {
         progress: ProgressCallback<'_>,
     ) -> Result<(), Fault> {
         self.require_no_blockers()?;
+
         // Another restore may have just ended. A wait after the safety backup would leave more messages out of that.
         if self.steps.iter().any(|step| !step.delete_first.is_empty()) {
             stream::wait_for_consumer_proposals().await;
         }
+
         if self.replaced_streams().is_empty() {
             return Ok(());
         }
+
         // The damaged snapshot of a new stream would fail its whole batch, after the others have been deleted.
         for batch in self.batches(source) {
             source.prefetch(&batch.iter().map(|step| step.restored.name.as_str()).collect::<Vec<_>>());
@@ -346,6 +349,7 @@ impl PreparedRestore {
             }
         }
         outcome.clone()?;
+
         for (step, result) in batch.iter().zip(restorer.restore(batch).await) {
             let record = &step.restored;
             match result {
@@ -372,6 +376,7 @@ impl PreparedRestore {
         {
             return false;
         }
+
         let poller = Poller::new(SOURCE_CONNECT_TIMEOUT, POLL_INTERVAL);
         loop {
             match self.nats.pin_source_positions(&restored.name).await {

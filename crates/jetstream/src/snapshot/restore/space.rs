@@ -44,6 +44,7 @@ impl<'a> StoreSpaceLedger<'a> {
         let storage = &config.storage;
         let needed = restored.contents.bytes.max(config.max_bytes.try_into().unwrap_or_default());
         let replicas = config.num_replicas.max(1);
+
         let tags = config.placement.clone().unwrap_or_default().tags;
         let inventory = self.inventory;
         let stores = self.stores_mut(storage).iter_mut();
@@ -52,6 +53,7 @@ impl<'a> StoreSpaceLedger<'a> {
         free.sort_by_key(|free| Reverse(**free));
         let available =
             free.get(replicas - 1).and_then(|free| u64::try_from(**free).ok()).unwrap_or_default();
+
         if available < needed {
             return Some(format!(
                 "needs {} of {storage} storage on {}, but only {} is left; free up space or raise the limit",
@@ -60,6 +62,7 @@ impl<'a> StoreSpaceLedger<'a> {
                 format_bytes(available)
             ));
         }
+
         for free in free.into_iter().take(replicas) {
             *free -= i128::from(needed);
         }

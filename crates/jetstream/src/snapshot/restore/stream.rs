@@ -132,8 +132,10 @@ impl StreamRestorer<'_> {
         if self.cancel.is_cancelled() {
             return Err(SnapshotError::Cancelled);
         }
+
         let (nats, _) = self.nats.resolve(&record.name).await?;
         let mut upload = SnapshotUpload::start(&nats, &record.config, &record.api_state()).await?;
+
         let work = async {
             let mut meter = TransferMeter::start(
                 self.progress,
@@ -150,6 +152,7 @@ impl StreamRestorer<'_> {
             let contents = StreamContents::from(upload.finish().await?.state);
             check_contents(record, contents, &tally).map(|()| contents)
         };
+
         let result = self.cancel.run_until_cancelled(work).await.unwrap_or(Err(SnapshotError::Cancelled));
         if result.is_err() {
             upload.abort().await;
@@ -163,6 +166,7 @@ impl StreamRestorer<'_> {
         let mut failures =
             collect_failures(&sent, |record| wait_for_consumers(self.nats, record, self.observer.is_some()))
                 .await;
+
         let remaining = |failures: &StreamFailures, min_replicas| {
             let records = attempts.iter().map(|attempt| &attempt.step.restored);
             records
@@ -177,6 +181,7 @@ impl StreamRestorer<'_> {
             failures.extend(add_replicas(self.nats, observer, &remaining(&failures, 2), self.progress).await);
             failures.extend(wait_for_replicas(&**observer, &remaining(&failures, 2)).await);
         }
+
         let open = async |record: &StreamBackupRecord| {
             let update = || self.nats.update_stream(&record.name, |config| config.clone_from(&record.config));
             Ok(Poller::new(REQUEST_RETRY_TIMEOUT, POLL_INTERVAL).until(update).await?)
@@ -246,10 +251,12 @@ fn unfinished_config(record: &StreamBackupRecord, restore_id: &str) -> StreamCon
     // the unfinished stream would lose.
     config.sources.clear();
     mark_unfinished(&mut config, restore_id);
+
     // The update that opens the stream applies `max_age` too, but spares the messages that never expire.
     if record.risks_permanent_messages() {
         config.max_age = 0;
     }
+
     // A snapshot can hold a message from before `max_msg_size` was lowered. It can also hold overwritten values, and the
     // server would make room for those by dropping the oldest keys.
     let needs = [

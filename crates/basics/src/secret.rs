@@ -1,5 +1,5 @@
-//! A string type for passwords, tokens and user data. Only [`Secret::expose`] reveals the value, and its memory is
-//! zeroed on drop.
+//! A string type for passwords, tokens and user data. Only [`Secret::expose`] and the serializer in `exposed` reveal
+//! the value, and its memory is zeroed on drop.
 
 use std::fmt;
 use std::io::{self, Read};

@@ -1,5 +1,4 @@
-//! Formats timestamps for all files and reports (RFC 3339, UTC, whole seconds), and parses durations from the command
-//! line.
+//! Formats timestamps for all files and reports (RFC 3339, UTC, whole seconds), and formats and parses durations.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! The body of `GET /health`, which forest-agent writes and morpheus reads.
 //!
 //! The format is `application/health+json` (draft-inadarei-api-health-check). Every key is always present, except
-//! `reason`, `since`, `remedy`, `peers`, `output` and `not_current` in a check.
+//! `reason`, `since`, `cause`, `remedy`, `peers`, `output` and `not_current` in a check.
 
 mod backup;
 mod crash;

@@ -1,15 +1,16 @@
 //! The signed document, `secrets/<forest_id>.signed.json`: everything about a forest that only an operator may decide.
-//! The share carries it, but a client of the share can neither change it nor read its secrets. The module does no I/O.
+//! The share carries it, but a client of the share can neither change it nor read its secrets, unless the forest is
+//! open. The module does no I/O.
 //!
 //! ```text
 //!   ForestDocument ──sign──► SignedForestDocument ──verify──► TrustedDocument ──unseal, content──► ForestDocument
 //!                            (any file on the share)
 //! ```
 //!
-//! The content of a file is available only through [`SignedForestDocument::verify`]. It accepts a document that a pinned
-//! key has signed, that names this forest and this instance of it, and that has a higher counter and all the
-//! revocations of one accepted before. The signature covers the compact JSON form of the `document` key, with the keys of
-//! every object sorted.
+//! `TrustedDocument::from_own_copy` checks no signature, so a file from another machine may be trusted only after
+//! [`SignedForestDocument::verify`]. That accepts a document that a pinned key has signed, that names this forest and
+//! this instance of it, and that has a higher counter and all the revocations of one accepted before. The signature
+//! covers the compact JSON form of the `document` key, with the keys of every object sorted.
 //!
 //! The format version is inside `document`, so that a client of the share cannot lock the operator out by claiming a later
 //! format. Every format must therefore be signed in this way.

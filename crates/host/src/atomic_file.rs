@@ -1,7 +1,8 @@
 //! Atomic file writes: the data goes to a temporary file in the same directory, which is synced and renamed into place.
+//! The module also reads secret files, and creates and checks private and trusted directories.
 //!
-//! A power cut or a kill at any point leaves either the old file or the new one. The next writer of the same file
-//! removes leftover temporary files whose process has exited.
+//! A power cut or a kill at any point leaves either the old file or the new one. `write_atomic_unsynced` guarantees
+//! that only for a kill. The next writer of the same file removes leftover temporary files whose process has exited.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

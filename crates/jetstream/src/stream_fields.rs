@@ -1,4 +1,5 @@
-//! Reads the fields that a spec can declare from a stream's configuration. The module is pure.
+//! Reads the fields that a spec can declare from a stream's configuration, and describes how two configurations differ
+//! in them. The module is pure.
 
 use forest_core::nats::monitor::{StreamConfig, StreamOrigin};
 use forest_core::spec::{Field, FieldValues, StreamKind};

@@ -2,8 +2,8 @@
 //! A file system, WebDAV and the built-in share implement both traits, and all code above it is shared.
 //!
 //! Paths are relative to the directory and separated by `/`. The empty path is the directory itself. Every operation
-//! may block, and none retries. Operations are atomic except for `write_new` and `stage`, whose files are not read
-//! before they are moved into place.
+//! may block, and the caller retries one that fails. `write_new` and `stage` are not atomic. The other operations are,
+//! except where a backend has to emulate them in several steps, as on WebDAV and CIFS.
 
 use std::error::Error;
 

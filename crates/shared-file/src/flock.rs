@@ -1,5 +1,5 @@
 //! File locks: the queue of registry updaters, and the lock that allows one agent per state directory. No other module
-//! locks files.
+//! of this crate locks files.
 //!
 //! Both use `flock`, so a lock is released when the last descriptor of the open file closes, including when the process
 //! dies. Locks are polled, because a blocking call has no timeout. For a held lock, CIFS returns EACCES and other file

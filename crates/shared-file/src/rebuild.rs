@@ -1,7 +1,8 @@
 //! Makes a share usable again after an attacker has had write access to it.
 //!
 //! An ordinary update preserves what it does not understand, and stops at what it cannot read. The functions here do
-//! neither, so they are only for the response to an attack. No file is deleted: it is moved aside.
+//! neither, so they are only for the response to an attack. Pending intents are deleted, and every other obstacle is
+//! moved aside.
 
 use crate::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
 use crate::content::SharedFilePaths;

@@ -1,5 +1,5 @@
-//! Decides who has taken a backup. Every reader of a manifest gets it from [`BackupRepository::verified`], or from
-//! [`BackupRepository::read_catalog`].
+//! Decides who has taken a backup. Code outside `backup` that needs a manifest gets it from
+//! [`BackupRepository::verified`], or from [`BackupRepository::read_catalog`].
 //!
 //! ```text
 //!   operator key ──signs──► document ──lists──► node key ──signs──► manifest ──digests──► files

@@ -1,4 +1,5 @@
-//! Turns the desired and the observed state of a forest into a list of problems. The module is pure.
+//! Turns the desired and the observed state of a forest into a list of problems. The module does no I/O, and only
+//! `ForestState::new` reads the clock.
 //!
 //! ```text
 //!   ForestState ──► everything that is wrong ──► causes with their symptoms ──► remedies that can run now

@@ -9,9 +9,9 @@
 //! ```
 //!
 //! A child outlives its agent unless it is shut down explicitly. Whenever the agent is killed, the next agent can find
-//! the child through `children.json` or, failing that, through the token in the child's environment. The module touches
-//! only `<runtime_dir>/children.{json,lock}`, `<state_dir>/log/`, `<state_dir>/instance`, and processes that carry one
-//! of this installation's tokens.
+//! the child through `children.json` or, failing that, through the token in the child's environment. The module changes
+//! only `<runtime_dir>/children.{json,lock}`, `<state_dir>/log/`, `<state_dir>/instance`, the ownership of a child's
+//! store, and processes that carry one of this installation's tokens.
 
 mod adopt;
 mod command;

@@ -1,4 +1,5 @@
-//! Writes values in the [configuration syntax](https://docs.nats.io/running-a-nats-service/configuration) of nats-server.
+//! Writes values in the [configuration syntax](https://docs.nats.io/running-a-nats-service/configuration) of
+//! nats-server, and rewrites the server's errors about that file for the operator, without secrets.
 //!
 //! Every key and every string is quoted, so none of them can end its value, expand a variable or include a file.
 

@@ -83,6 +83,32 @@ impl InventoryStream {
         self.may_hide_short_replica() && earlier.removed_counts().max() > self.removed_counts().min()
     }
 
+    /// Returns those of the `emptied_nodes` whose replica of this interest stream has fewer messages than another, if the
+    /// other nodes are a majority from which it can be rebuilt.
+    ///
+    /// A server that has lost its store skips messages until its consumers arrive. Exhausted messages that it has copied
+    /// can make up for that gap in its count, so the backlogs cannot clear such a replica.
+    #[must_use]
+    pub fn short_replicas_among(&self, emptied_nodes: &[String]) -> Vec<&str> {
+        let replicas = &self.replication.replicas;
+        let emptied: Vec<_> =
+            replicas.iter().filter(|replica| emptied_nodes.contains(&replica.node_id)).collect();
+        if !self.has_interest_retention() || 2 * emptied.len() >= replicas.len() {
+            return Vec::new();
+        }
+
+        let fewest_removed = self.removed_counts().min().unwrap_or_default();
+        let mut short = Vec::new();
+        for replica in emptied {
+            if let Some(contents) = replica.contents
+                && contents.last_seq.saturating_sub(contents.messages) > fewest_removed
+            {
+                short.push(replica.node_id.as_str());
+            }
+        }
+        short
+    }
+
     fn removed_counts(&self) -> impl Iterator<Item = u64> {
         let replicas = self.replication.replicas.iter().filter_map(|replica| replica.contents);
         replicas.map(|contents| contents.last_seq.saturating_sub(contents.messages))

@@ -205,7 +205,12 @@ impl InventoryStream {
 
         let deficits: Vec<_> = read
             .map(|(replica, own)| {
-                let is_suspect = replica.suspicion == Some(ReplicaSuspicion::MessageCount);
+                let is_suspect = match replica.suspicion {
+                    Some(ReplicaSuspicion::MessageCount) => true,
+                    // Counts cannot clear a replica of an interest stream, so only a rebuild does.
+                    Some(ReplicaSuspicion::FailedVerification) => self.has_interest_retention(),
+                    None => false,
+                };
                 if is_suspect { Some((highest - own.messages).max(1)) } else { None }
             })
             .collect();

@@ -64,6 +64,8 @@ pub struct VerificationOptions<'a> {
     pub repair: bool,
     /// Whether a repair may discard messages that the majority lacks.
     pub accept_data_loss: bool,
+    /// The nodes that have just started with an empty store. See [`InventoryStream::short_replicas_among`].
+    pub emptied_nodes: &'a [String],
     /// Whether to pause between batches, so that the servers spend about a fifth of the time on the comparison.
     pub is_throttled: bool,
 }
@@ -192,7 +194,7 @@ impl StreamVerifier {
         name: &str,
         options: VerificationOptions<'_>,
     ) -> StreamVerification {
-        let mut result = self.verify(name).await;
+        let mut result = self.verify(name, options.emptied_nodes).await;
         if !options.repair || result.outcome != VerificationOutcome::Diverged {
             return result;
         }
@@ -207,7 +209,7 @@ impl StreamVerifier {
             return result;
         }
 
-        let second = self.verify(name).await;
+        let second = self.verify(name, &[]).await;
         match second.outcome {
             VerificationOutcome::Identical | VerificationOutcome::Skipped => StreamVerification {
                 outcome: VerificationOutcome::Repaired,
@@ -221,7 +223,7 @@ impl StreamVerifier {
         }
     }
 
-    async fn verify(&mut self, name: &str) -> StreamVerification {
+    async fn verify(&mut self, name: &str, emptied_nodes: &[String]) -> StreamVerification {
         let mut result = StreamVerification {
             name: name.to_owned(),
             outcome: VerificationOutcome::Identical,
@@ -229,7 +231,7 @@ impl StreamVerifier {
             replicas: Vec::new(),
         };
 
-        let coverage = match self.examine(name, &mut result.replicas).await {
+        let coverage = match self.examine(name, emptied_nodes, &mut result.replicas).await {
             Ok(coverage) => coverage,
             Err(StreamVerifyError::Request(err)) if err.is(NatsApiErrorKind::StreamNotFound) => {
                 Coverage::Skipped(StreamVerifyError::Deleted.to_string())
@@ -259,6 +261,7 @@ impl StreamVerifier {
     async fn examine(
         &mut self,
         name: &str,
+        emptied_nodes: &[String],
         replicas: &mut Vec<ReplicaVerification>,
     ) -> Result<Coverage, StreamVerifyError> {
         let skipped = |reason: &str| Ok(Coverage::Skipped(reason.to_owned()));
@@ -284,11 +287,22 @@ impl StreamVerifier {
         let mut failed = failed_replicas(&info.config.metadata);
         let unread = stream.replication.replicas.iter().filter(|replica| replica.contents.is_none());
         let unread: Vec<_> = unread.map(|replica| replica.node_id.as_str()).collect();
-        failed.retain(|node| unread.contains(node));
+        if stream.has_interest_retention() {
+            failed.retain(|node| stream.replication.replica_on(node).is_some());
+            failed.extend(stream.short_replicas_among(emptied_nodes));
+        } else {
+            failed.retain(|node| unread.contains(node));
+        }
+
         let damaged = replicas.iter().filter(|replica| replica.is_damaged());
         failed.extend(damaged.map(|replica| replica.node_id.as_str()));
         if failed != failed_replicas(&info.config.metadata) {
             self.record_failed_replicas(name, &failed).await?;
+            // Such a stream is judged by an inventory, which must show the new record.
+            if stream.has_interest_retention() {
+                Poller::without_timeout(COUNT_CONFIRMATION_DELAY).pause().await;
+                self.inventory = self.observer.inventory().await?;
+            }
         }
 
         if !has_damage(replicas) {

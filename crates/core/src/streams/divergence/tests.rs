@@ -303,3 +303,20 @@ fn balancing_gives_no_consumer_to_a_shorter_replica() {
     assert_eq!(count_transfers([5, 5, 6]), 2);
     assert_eq!(count_transfers([5, 6, 6]), 1);
 }
+
+#[test]
+fn short_replica_of_an_emptied_node_is_damaged_although_its_count_covers_the_backlog() {
+    let mut stream = led_by("n1", [9, 8, 9], &json!({"num_pending": 6})).streams.remove(0);
+    assert!(stream.suspect_replicas().is_empty());
+
+    assert_eq!(stream.short_replicas_among(&["n2".to_owned()]), ["n2"]);
+    assert!(stream.short_replicas_among(&["n3".to_owned()]).is_empty());
+    assert!(
+        stream.short_replicas_among(&["n2".to_owned(), "n3".to_owned()]).is_empty(),
+        "no majority is left"
+    );
+
+    stream.replication.replicas[1].suspicion = Some(ReplicaSuspicion::FailedVerification);
+    let missing: Vec<_> = stream.judge_by_counts().iter().map(|replica| replica.missing).collect();
+    assert_eq!(missing, [0, 1, 0]);
+}

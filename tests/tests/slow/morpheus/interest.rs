@@ -149,6 +149,66 @@ fn repair_of_a_lost_store_under_traffic_leaves_no_replica_short() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn repair_of_a_lost_store_closes_a_gap_that_exhausted_messages_hide() {
+    let cli = plant(nats::server());
+    let client = connect(&cli);
+    // About half of these streams get a gap.
+    let streams = ["A", "B", "C", "D", "E", "F"];
+    for name in streams {
+        create_stream(
+            &client,
+            name,
+            3,
+            json!({"filter_subject": format!("{name}.failing"), "max_deliver": 1}),
+        );
+        let absent = json!({"durable_name": "absent", "ack_policy": "explicit", "filter_subject": name});
+        client.request(
+            &format!("CONSUMER.CREATE.{name}.absent"),
+            &json!({"stream_name": name, "config": absent}),
+        );
+        wait_for_consumer(&client, name, "absent");
+
+        client.publish_numbered(name, 5);
+        client.publish_numbered(format!("{name}.failing").leak(), 5);
+        for _ in 0..5 {
+            let failed = client.fetch_one(name, "c");
+            client.run(|_| failed.ack_with(AckKind::Nak(None))).unwrap();
+        }
+    }
+
+    // A restart takes Raft snapshots. The emptied server skips only the messages that follow those.
+    cli.run_ok(&["node", "restart", "grove"]);
+    let client = connect(&cli);
+    for name in streams {
+        client.publish_numbered(name, 2);
+    }
+    kill_matching(&cli, &format!("/{REPLACED_NODE}/"));
+    std::fs::remove_dir_all(cli.share_dir().join("forests/grove").join(REPLACED_NODE)).unwrap();
+
+    cli.run_ok(&["node", "repair", "grove"]);
+
+    for name in streams {
+        let lead_from_repaired_node = || {
+            let request = json!({"placement": {"preferred": REPLACED_NODE}});
+            let subject = format!("CONSUMER.LEADER.STEPDOWN.{name}.absent");
+            let _: Result<Value, _> = client.run(async |js| js.request(subject, &request).await);
+            client.request(&format!("CONSUMER.INFO.{name}.absent"), &Value::Null)
+        };
+        let consumer =
+            wait_for_value("the repaired node counts the backlog", lead_from_repaired_node, |consumer| {
+                consumer["cluster"]["leader"] == REPLACED_NODE && consumer["num_pending"] != 0
+            });
+        assert_eq!(consumer["num_pending"], 7, "{name}");
+
+        client.publish_numbered(name, 1);
+        for sequence in [1, 2, 3, 4, 5, 11, 12, 13] {
+            assert_eq!(client.fetch_one(name, "absent").info().unwrap().stream_sequence, sequence, "{name}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn unwanted_message_on_a_new_replica_is_no_loss_of_the_others() {
     let cli = plant(nats::server());
     let client = connect(&cli);

@@ -1,6 +1,6 @@
 //! Decides from the stream inventory whether a stream can leave a node. Pure.
 
-use forest_core::streams::{InventoryStream, ReplicationState};
+use forest_core::streams::{ConsumerSettings, InventoryStream, ReplicationState};
 
 /// Returns the replication of `stream` and of each consumer, with the consumer's name.
 fn raft_groups(stream: &InventoryStream) -> impl Iterator<Item = (Option<&str>, &ReplicationState)> {
@@ -37,7 +37,15 @@ pub(super) fn find_obstacle(stream: &InventoryStream, node: &str) -> Option<Stri
         ));
     }
 
-    raft_groups(stream).find_map(|(consumer, group)| {
+    // A client replaces its transient consumer, so that one need not work.
+    let is_transient = |name: &str| {
+        stream
+            .consumer(name)
+            .and_then(|consumer| consumer.settings)
+            .is_some_and(ConsumerSettings::is_transient)
+    };
+    let mut lasting = raft_groups(stream).filter(|(consumer, _)| !consumer.is_some_and(is_transient));
+    lasting.find_map(|(consumer, group)| {
         let subject = consumer.map_or_else(|| "it".to_owned(), |name| format!("its consumer {name}"));
         match group.replicas.iter().find(|replica| replica.node_id != node && !replica.is_running()) {
             Some(replica) => {
@@ -76,6 +84,17 @@ mod tests {
         StreamInventory::build(&StreamServerResponses { servers, ..Default::default() }, &assigned)
             .streams
             .remove(0)
+    }
+
+    #[test]
+    fn consumer_that_does_not_work_is_no_obstacle_if_its_client_replaces_it() {
+        for (ack_policy, is_obstacle) in [("none", false), ("explicit", true)] {
+            let info = serde_json::from_value(json!({"config": {"ack_policy": ack_policy}})).unwrap();
+            let mut watched = stream([Some(9); 3], &["watcher"]);
+            watched.consumers[0].settings = Some(ConsumerSettings::from_info(&info, None));
+
+            assert_eq!(find_obstacle(&watched, "n3").is_some(), is_obstacle, "{ack_policy}");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::suspended_limits::LimitSuspension;
 use forest_core::streams::{InventoryStream, format_count, format_name_list};
 use futures::{StreamExt as _, stream};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 use crate::api::API_REQUEST_TIMEOUT;
@@ -63,6 +63,8 @@ pub(super) enum MoveRequest {
 pub(super) enum ConsumerRequest {
     Scale(ReplicaSetting),
     TransferLeader(String),
+    /// Deletes a consumer that its client can replace.
+    Delete,
 }
 
 impl MoveRequest {
@@ -104,6 +106,7 @@ impl fmt::Display for MoveRequest {
                 let describe = |(name, request): (&String, &ConsumerRequest)| match request {
                     ConsumerRequest::Scale(setting) => format!("{name} to num_replicas {}", setting.count),
                     ConsumerRequest::TransferLeader(node) => format!("{name} to leader {node}"),
+                    ConsumerRequest::Delete => format!("{name} is deleted, because it has no leader"),
                 };
                 let changes: Vec<_> = requests.iter().map(describe).collect();
                 write!(f, "changing its consumers: {}", format_name_list(&changes))
@@ -297,6 +300,11 @@ impl<'a> MoveRequestSender<'a> {
             ConsumerRequest::TransferLeader(node) => {
                 self.nats.transfer_leadership(&stream.name, Some(name), node).await
             }
+            ConsumerRequest::Delete => self
+                .nats
+                .stream_request("CONSUMER.DELETE", &stream.name, Some(name), &Value::Null)
+                .await
+                .map(drop),
             ConsumerRequest::Scale(setting) => {
                 let mut config = hedge_request(|| self.nats.consumer_info(&stream.name, name)).await?.config;
                 let planned_from = stream.consumer(name).map(|consumer| consumer.replication.configured);

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use forest_core::streams::replica_count::{ReplicaJournal, ReplicaSetting};
 use forest_core::streams::{DataAvailability, InventoryConsumer, InventoryStream, ReplicaState};
 
-use super::{Condition, MISSING_REPLICA_DELAY, MoveInputs, MoveStep, ensure_group_steady, send};
+use super::{
+    Condition, MISSING_REPLICA_DELAY, MoveInputs, MoveStep, STRANDED_CONSUMER_DELAY, ensure_group_steady,
+    send,
+};
 use crate::mover::request::{ConsumerRequest, MoveRequest};
 use crate::quirks::ReplicaProtocol;
 
@@ -43,6 +46,13 @@ fn is_queue(stream: &InventoryStream) -> bool {
 
 fn is_durable(consumer: &InventoryConsumer) -> bool {
     consumer.settings.is_some_and(|settings| settings.durable)
+}
+
+/// Returns whether `consumer` is a transient one of a client, as opposed to one of NimsForest or of a server.
+fn is_replaced_by_its_client(consumer: &InventoryConsumer) -> bool {
+    consumer.settings.is_some_and(|settings| {
+        settings.is_transient() && !settings.nimsforest_observer && !settings.mqtt_retained_feed
+    })
 }
 
 fn is_short(stream: &InventoryStream, consumer: &InventoryConsumer) -> bool {
@@ -96,6 +106,28 @@ impl MoveInputs<'_> {
             }
         }
         if requests.is_empty() { others } else { send(MoveRequest::Consumers(requests)) }
+    }
+
+    /// Deletes the ephemeral consumers without a leader that hold up a move.
+    ///
+    /// A stream finishes its move only after all of its consumers. One that was created as the move began has stayed without a
+    /// leader for good, and the server then never expires it either (seen with 2.12.8).
+    pub(super) fn ensure_no_stranded_consumer(&self) -> Condition {
+        if !self.group().is_moving() || self.unchanged_for < STRANDED_CONSUMER_DELAY {
+            return Ok(());
+        }
+
+        let is_leaderless =
+            |consumer: &InventoryConsumer| consumer.replication.availability == DataAvailability::Leaderless;
+        let mut requests = BTreeMap::new();
+        for consumer in &self.stream.consumers {
+            let is_stranded =
+                is_leaderless(consumer) && self.previous.consumer(&consumer.name).is_some_and(is_leaderless);
+            if is_stranded && is_replaced_by_its_client(consumer) {
+                requests.insert(consumer.name.clone(), ConsumerRequest::Delete);
+            }
+        }
+        if requests.is_empty() { Ok(()) } else { send(MoveRequest::Consumers(requests)) }
     }
 
     pub(super) fn ensure_consumers_steady(&self) -> Condition {

@@ -28,6 +28,8 @@ use crate::quirks::{MIXED_VERSIONS_OBSTACLE, ReplicaProtocol};
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
 /// Time after which a group with fewer replicas than its count is no longer expected to get the others.
 const MISSING_REPLICA_DELAY: Duration = Duration::from_secs(5);
+/// Time for which a move must have been at a standstill before a consumer without a leader counts as its cause.
+const STRANDED_CONSUMER_DELAY: Duration = Duration::from_secs(20);
 /// Time without a new message after which none is expected to be on its way from a source.
 const SOURCE_IDLE_DELAY: Duration = Duration::from_secs(2);
 /// The same time for a background move, for which no operator keeps the publishers paused.
@@ -134,6 +136,7 @@ impl MoveInputs<'_> {
             return send(MoveRequest::ResumeInterest);
         }
 
+        self.ensure_no_stranded_consumer()?;
         self.ensure_steady()?;
         if self.goal.awaits_server_removal {
             // The meta leader is about to build a new replica.

@@ -26,6 +26,9 @@ struct Situation {
     idle_for: Duration,
     is_urgent: bool,
     is_background: bool,
+    /// Whether the consumer has no leader.
+    is_consumer_stranded: bool,
+    unchanged_for: Duration,
 }
 
 fn on_2_12(servers: &'static str) -> Situation {
@@ -43,6 +46,8 @@ fn on_2_12(servers: &'static str) -> Situation {
         idle_for: SOURCE_IDLE_DELAY,
         is_urgent: false,
         is_background: false,
+        is_consumer_stranded: false,
+        unchanged_for: MISSING_REPLICA_DELAY,
     }
 }
 
@@ -90,7 +95,12 @@ impl Situation {
                 "consumer_detail": Vec::from_iter(consumers),
             }))
         };
-        let consumer = self.consumer.as_ref().and_then(|consumer| detail("c", consumer, None));
+        let mut consumer = self.consumer.as_ref().and_then(|consumer| detail("c", consumer, None));
+        if self.is_consumer_stranded
+            && let Some(consumer) = &mut consumer
+        {
+            consumer["cluster"]["leader"] = "".into();
+        }
         let streams = Vec::from_iter(detail("S", &self.stream, consumer));
         json!({"api": {"level": api_level}, "account_details": [{"name": "$G", "stream_detail": streams}]})
     }
@@ -134,7 +144,7 @@ impl Situation {
             has_traffic: self.has_traffic,
             idle_for: self.idle_for,
             has_changed: true,
-            unchanged_for: MISSING_REPLICA_DELAY,
+            unchanged_for: self.unchanged_for,
         });
         let description = match &step {
             MoveStep::Send(request) => format!("{request}: {request:?}"),
@@ -161,6 +171,18 @@ fn stream_grows_without_letting_an_empty_replica_lead() {
     on_2_15("ab").with("num_replicas", 3).expect(three, "to 2 replicas");
     on_2_15("abc").with("allow_msg_schedules", true).expect(three, "making b its leader");
     on_2_12("abc").durable("ab", 3).expect(three, "c to num_replicas 2");
+}
+
+#[test]
+fn leaderless_watcher_that_holds_up_a_move_is_deleted() {
+    let goal = &ReplicaGoal::default().avoiding(["a"]);
+    let moving = on_2_12("bacd").with("num_replicas", 3).named("ac", 1).consumer_with("ack_policy", "none");
+    let stuck = Situation { is_consumer_stranded: true, unchanged_for: STRANDED_CONSUMER_DELAY, ..moving };
+    stuck.expect(goal, "c is deleted");
+
+    Situation { is_consumer_stranded: false, ..stuck.clone() }.expect(goal, "it is changing its replicas");
+    Situation { unchanged_for: SETTLE_DELAY, ..stuck.clone() }.expect(goal, "it is changing its replicas");
+    stuck.durable("ac", 1).expect(goal, "it is changing its replicas");
 }
 
 #[test]

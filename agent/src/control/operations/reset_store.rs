@@ -11,12 +11,13 @@ use forest_core::health::HealthReport;
 use forest_core::registry::Registry;
 use forest_jetstream::monitor::MonitoringClient;
 use jiff::Timestamp;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::ControlOperation;
 use crate::config::AgentSettings;
 use crate::control::protocol::EmptyStoreAccepted;
 use crate::membership::store_identity::NodeStoreIdentityChecker;
+use crate::node::ObservedNodeState;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// Number of seconds that the stream list must stay unchanged to count as complete. Streams appear one by one as the
@@ -52,7 +53,7 @@ impl ControlOperation {
         self.with_store_identity(NodeStoreIdentityChecker::mark_loss_reported).await
     }
 
-    /// Records that the store is lost, provided that a peer is reachable from which the node can rejoin.
+    /// Records that the store is lost, provided that the other nodes can let this one rejoin.
     async fn accept_store_loss(&mut self) -> Result<(), Fault> {
         let has_reachable_peer = |report: &HealthReport| report.peers().iter().any(|peer| peer.tcp);
         let report = self.wait_for_report(Instant::now() + PEER_WAIT_TIMEOUT, has_reachable_peer).await;
@@ -64,6 +65,8 @@ impl ControlOperation {
             return Err(Fault::new(Reason::FounderLost, message));
         }
 
+        self.require_meta_leader().await?;
+
         if !self.announce_store_loss().await {
             self.note(
                 "the share is unavailable, so the other nodes will report the emptied streams as rolled back",
@@ -74,6 +77,25 @@ impl ControlOperation {
         self.wake_reconciler();
         self.note("starting the node with an empty store");
         Ok(())
+    }
+
+    /// Refuses while the forest has no quorum. An empty server could not restore it, and would only hide that it is lost.
+    async fn require_meta_leader(&self) -> Result<(), Fault> {
+        let node = self.daemon.settings.node.as_str();
+        let can_join = |state: &ObservedNodeState| {
+            // The vote of this node's witness may be all that the others lack.
+            let witness = state.share.cluster_record().and_then(|record| record.witness.as_ref());
+            state.cluster.view.peer_reported_leader.is_some()
+                || witness.is_some_and(|witness| witness.node == node)
+        };
+
+        let mut observed = self.daemon.observed.clone();
+        if timeout(PEER_WAIT_TIMEOUT, observed.wait_for(can_join)).await.is_ok() {
+            return Ok(());
+        }
+        let message =
+            "cannot rejoin with an empty store: the other nodes have no quorum; nothing was changed";
+        Err(Fault::new(Reason::QuorumLost, message))
     }
 
     /// Tells the nodes that monitor the streams that the operator knows of the loss. Returns whether that succeeded.

@@ -4,8 +4,10 @@ use std::fs;
 
 use forest_tests::nats;
 use forest_tests::node::Node;
+use forest_tests::process::signal;
 use forest_tests::volume::SimulatedVolume;
 use forest_tests::wait::{wait_for_value, wait_until};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::cluster::{TestForest, wait_for_zero_restarts};
@@ -41,6 +43,9 @@ fn node_that_lost_its_jetstream_store_rejoins_only_after_the_operator_accepts_an
     assert!(check["output"].as_str().unwrap().contains("--accept-empty-store"), "{check:#}");
     assert!(!data.exists(), "the agent should not create an empty store");
 
+    empty_store_is_refused_without_a_quorum(&forest, holder_index);
+
+    let node = &mut forest.nodes[holder_index];
     let output = node.run(&["restart", "--accept-empty-store", "--json"]);
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
     crate::common::schema::assert_matches_schema("restart", &result);
@@ -66,4 +71,23 @@ fn node_that_lost_its_jetstream_store_rejoins_only_after_the_operator_accepts_an
     );
     forest.wait_until_healthy();
     forest.stop();
+}
+
+/// Freezes the server of a second node, so that the third has no quorum.
+fn empty_store_is_refused_without_a_quorum(forest: &TestForest, emptied_index: usize) {
+    let [emptied, frozen, survivor] = [0, 1, 2].map(|offset| &forest.nodes[(emptied_index + offset) % 3]);
+    let engine = frozen.health()["engine"]["pid"].as_u64().unwrap().try_into().unwrap();
+    signal(engine, Signal::STOP);
+    wait_for_value("the survivor has no leader", || survivor.health(), |health| health["leader"].is_null());
+    wait_for_value(
+        "the emptied node has checked its peers since",
+        || emptied.health(),
+        |health| health["checks"]["peers:reachable"][0]["status"] != "pass",
+    );
+
+    let output = emptied.run(&["restart", "--accept-empty-store", "--json"]);
+    signal(engine, Signal::CONT);
+
+    let result: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(result["error"]["reason"], "quorum_lost", "{result:#}");
 }

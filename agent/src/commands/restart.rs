@@ -4,17 +4,20 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
 use forest_core::health::HealthReport;
 use forest_core::output::RestartOutput;
-use forest_core::rpc::{Restart, RestartOptions};
+use forest_core::rpc::{Restart, RestartOptions, VerifyStreams};
 use forest_core::streams::ServerOperation;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
 use super::{
-    AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report, forward, try_block_on,
+    AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report, forward, try_block_on, verify,
 };
+use crate::agent_client::{fetch_streams, local_address};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::{ControlRequest, EmptyStoreAccepted};
@@ -64,7 +67,39 @@ pub(super) fn accept_empty_store(
         print_diagnostic(&format!("failed to record that the lost streams were reported: {fault}"));
     }
     print_result(common, &report, Some(lost_streams));
+
+    if let Err(error) = complete_interest_replicas(settings) {
+        print_diagnostic(&format!(
+            "the copied replicas of interest streams may lack messages: {}",
+            error.message
+        ));
+        print_diagnostic("run `forest-agent verify --repair`");
+        return Ok(ExitCode::FAILURE);
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Compares this node's replicas of interest streams with the others, and rebuilds those that have skipped messages.
+fn complete_interest_replicas(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
+    let inventory = block_on(fetch_streams(local_address(settings.listen.health)))?
+        .map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
+
+    let mut streams = Vec::new();
+    for stream in &inventory.streams {
+        if stream.has_interest_retention() && stream.replication.replica_on(settings.node.as_str()).is_some()
+        {
+            streams.push(stream.name.clone());
+        }
+    }
+    if streams.is_empty() {
+        return Ok(());
+    }
+
+    let request = VerifyStreams { streams, repair: true, accept_data_loss: false };
+    match verify::perform(settings, &request, false)?.problem() {
+        Some((reason, message)) => Err(Fault::new(reason, message).into()),
+        None => Ok(()),
+    }
 }
 
 /// Starts the engine although its disk is full. It stops nothing, so there is no effect on data to check.

@@ -35,7 +35,6 @@ pub(super) fn perform(
         streams: &request.streams,
         repair: request.repair,
         accept_data_loss: request.accept_data_loss,
-        emptied_nodes: &request.emptied_nodes,
         is_throttled: is_scheduled,
     };
     let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
@@ -82,7 +81,6 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &VerifyAr
         streams: args.stream.clone(),
         repair: args.repair,
         accept_data_loss: args.accept_data_loss,
-        emptied_nodes: Vec::new(),
     };
     let report = perform(settings, &request, args.scheduled)?;
     let rows = report.streams.iter().map(StreamVerification::table_row);

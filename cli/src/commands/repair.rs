@@ -106,18 +106,16 @@ impl RepairForestArgs {
                 change.target.close_gap(gap);
             }
         }
-        let without_store = change.observed.drift.iter().flat_map(|drift| &drift.without_store);
-        let mut emptied_nodes: Vec<_> = without_store.map(ToString::to_string).collect();
+        let has_lost_store = change.observed.drift.iter().any(|drift| !drift.without_store.is_empty());
         let mut report = change.run().await?;
 
         // A second plan may make a short replica lead a consumer, which would skip the missing messages.
-        if !emptied_nodes.is_empty() && !is_complete && report.has_succeeded() {
-            let nodes = std::mem::take(&mut emptied_nodes);
-            if let Err(error) =
-                Box::pin(complete_interest_replicas(&change.executor, nodes, &mut report)).await
-            {
-                report.fail(error);
-            }
+        if has_lost_store
+            && !is_complete
+            && report.has_succeeded()
+            && let Err(error) = Box::pin(complete_interest_replicas(&change.executor, &mut report)).await
+        {
+            report.fail(error);
         }
 
         // The flags of a rescue were given for the rescue, so they must not approve another plan.
@@ -166,10 +164,9 @@ impl RepairForestArgs {
             });
         }
 
+        // The nodes may be running only because an earlier repair was killed after it had started them.
         if report.has_succeeded()
-            && !was_working
-            && let Err(error) =
-                Box::pin(complete_interest_replicas(&change.executor, emptied_nodes, &mut report)).await
+            && let Err(error) = Box::pin(complete_interest_replicas(&change.executor, &mut report)).await
         {
             report.fail(error);
         }
@@ -187,11 +184,10 @@ impl RepairForestArgs {
 
 /// Compares the replicas of the interest streams, rebuilds those that lack unread messages, and adds that to `report`.
 ///
-/// A server that has lost its store copies such a stream before its consumers have arrived. It can then skip
-/// messages and still counts as caught up (seen with 2.12.8 and 2.15.1).
+/// A server that was down, or has lost its store, can apply the messages of such a stream before its consumers have
+/// arrived. It then skips them, and still counts as caught up (seen with 2.12.8 and 2.15.1).
 async fn complete_interest_replicas(
     executor: &Executor<'_>,
-    emptied_nodes: Vec<String>,
     report: &mut ChangeReport,
 ) -> Result<(), CliError> {
     let Executor { forest, cx, .. } = executor;
@@ -208,7 +204,7 @@ async fn complete_interest_replicas(
         return Ok(());
     }
 
-    let mut comparison = compare_replicas(forest, names, emptied_nodes, cx).await?;
+    let mut comparison = compare_replicas(forest, names, cx).await?;
     match verification_error(&comparison, &forest.record.id, false) {
         None => return Ok(()),
         Some(error) if error.reason != Reason::StreamDiverged => return Err(error),

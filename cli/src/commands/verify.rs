@@ -58,7 +58,7 @@ impl VerifyStreamsArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let forest = opened.locate().await;
         let id = &forest.record.id;
-        let mut report = compare_replicas(&forest, self.stream.clone(), Vec::new(), cx).await?;
+        let mut report = compare_replicas(&forest, self.stream.clone(), cx).await?;
 
         if self.repair {
             let safety = DataSafetyArgs { dry_run: self.dry_run, accept_data_loss: self.accept_data_loss };
@@ -74,16 +74,14 @@ impl VerifyStreamsArgs {
     }
 }
 
-/// Has a working node compare the replicas of `streams`, or of all streams if the list is empty. The `emptied_nodes`
-/// have just started without their stores.
+/// Has a working node compare the replicas of `streams`, or of all streams if the list is empty.
 pub(super) async fn compare_replicas(
     forest: &LocatedForest<'_>,
     streams: Vec<String>,
-    emptied_nodes: Vec<String>,
     cx: &CliCommandContext<'_>,
 ) -> Result<VerificationReport, CliError> {
     let node = forest.select_working_node("verify the streams").await?;
-    let request = rpc::VerifyStreams { streams, repair: false, accept_data_loss: false, emptied_nodes };
+    let request = rpc::VerifyStreams { streams, repair: false, accept_data_loss: false };
     forest.call(&node, request, &mut cx.ui.progress()).await
 }
 

@@ -206,12 +206,7 @@ async fn repair_replicas(
 ) -> Result<(), CliError> {
     let node = executor.forest.select_working_node("repair the streams").await?;
     let accept_data_loss = executor.options.safety.accept_data_loss;
-    let request = rpc::VerifyStreams {
-        streams: streams.to_vec(),
-        repair: true,
-        accept_data_loss,
-        emptied_nodes: Vec::new(),
-    };
+    let request = rpc::VerifyStreams { streams: streams.to_vec(), repair: true, accept_data_loss };
     let report = executor.forest.call(&node, request, progress).await?;
     let problem = verification_error(&report, &executor.document.forest, true);
     executor.results.tasks.repairs = report.streams;

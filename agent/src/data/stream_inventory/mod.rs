@@ -6,6 +6,7 @@ mod backup_search;
 mod gather;
 mod history;
 mod monitor;
+mod sequence_comparison;
 mod stalled_origins;
 mod suspect_leaders;
 

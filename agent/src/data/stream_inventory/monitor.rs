@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 
 use super::StreamInventoryGatherer;
 use super::backup_search::BackupSearch;
+use super::sequence_comparison::SequenceComparer;
 use super::stalled_origins::{find_stalled, restart_stalled};
 use super::suspect_leaders::SuspectLeaderGuard;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
@@ -52,6 +53,7 @@ pub type StreamHealthReceiver = watch::Receiver<Option<StreamHealthReport>>;
 #[derive(Debug, PartialEq, Eq)]
 struct StreamChangeIndicators {
     is_monitoring_node: bool,
+    is_first_node: bool,
     routed_peers: Vec<String>,
     is_command_running: bool,
     acknowledgements: [u64; 2],
@@ -71,6 +73,7 @@ impl StreamChangeIndicators {
             usage.is_some() && node_status.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
         Self {
             is_monitoring_node: is_serving && (rank < MONITORING_NODES || monitor.has_rollback()),
+            is_first_node: rank == 0,
             routed_peers,
             is_command_running: monitor.gatherer.observed.borrow().share.is_command_running(),
             acknowledgements: [AcknowledgedLoss::Messages, AcknowledgedLoss::Planned]
@@ -217,6 +220,7 @@ pub async fn run_stream_monitor(
     };
     let mut status_updates = gatherer.status_updates.clone();
     let mut suspects = SuspectLeaderGuard::default();
+    let mut comparer = SequenceComparer::default();
     let mut requests = gatherer.health_requests.subscribe();
 
     loop {
@@ -233,10 +237,17 @@ pub async fn run_stream_monitor(
             };
 
             suspects.observe(&inventory, indicators.is_command_running);
+            let is_comparing = if indicators.is_first_node && !indicators.is_command_running {
+                comparer.advance(&gatherer, &inventory, &responses)
+            } else {
+                comparer.pause(&inventory);
+                false
+            };
+
             let stalled = find_stalled(&inventory);
             let mut report = monitor.assess(inventory, responses).await;
             interval = monitor.interval_after(&report).saturating_sub(pause);
-            if suspects.may_reveal_gap() {
+            if is_comparing || suspects.may_reveal_gap() {
                 report.unconfirmed.push(Reason::StreamDiverged.into());
                 report.settling = true;
                 interval = Duration::ZERO;
@@ -264,6 +275,7 @@ pub async fn run_stream_monitor(
             // Nothing is known about the time in between, so no problem can count as having lasted through it.
             monitor.tracker = StreamProblemTracker::default();
             monitor.drift.clear();
+            comparer = SequenceComparer::default();
             publish(&health, None);
             drop(callers);
         }

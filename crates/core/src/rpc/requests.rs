@@ -205,10 +205,6 @@ pub struct VerifyStreams {
     pub repair: bool,
     /// Whether a repair may discard messages that the majority lacks.
     pub accept_data_loss: bool,
-    /// The nodes that have just started with an empty store. Their replica of an interest stream counts as damaged if it
-    /// has fewer messages than another, even if the consumers' backlogs do not prove that.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub emptied_nodes: Vec<String>,
 }
 
 /// Advances a stream to the consumers that are ahead of it. An obstacle is part of the result, and not an error.

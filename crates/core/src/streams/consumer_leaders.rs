@@ -1,9 +1,8 @@
 //! Decides which consumers of an interest stream need a leader with a fuller replica. Pure.
 //!
 //! A consumer's leader counts and delivers from its own replica. If that has a gap, a consumer with a filter reports a
-//! smaller backlog, and the missing messages look like [unwanted ones](super::interest) on the other replicas. No request
-//! counts a follower's messages by subject, so only a change of leader tells the two apart. It also keeps the consumer from
-//! skipping the gap.
+//! smaller backlog, and the missing messages look like [unwanted ones](super::interest) on the other replicas. A change of
+//! leader keeps the consumer from skipping the gap, also while the replicas cannot be [compared](super::interest_gaps).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -66,8 +65,7 @@ impl ReplicationState {
 
 impl InventoryConsumer {
     /// Returns whether the consumer has preferred leaders and none of them leads, so that its backlog may be too low.
-    #[must_use]
-    pub fn needs_fuller_leader(&self) -> bool {
+    fn needs_fuller_leader(&self) -> bool {
         match &self.replication.leader {
             Some(leader) => !self.replication.accepts_leader(leader),
             None => !self.replication.preferred_leaders.is_empty(),
@@ -75,8 +73,7 @@ impl InventoryConsumer {
     }
 
     /// Returns the node that should take over, if the consumer [needs that](Self::needs_fuller_leader) and one is ready.
-    #[must_use]
-    pub fn fuller_successor(&self) -> Option<&str> {
+    pub(super) fn fuller_successor(&self) -> Option<&str> {
         if !self.needs_fuller_leader() {
             return None;
         }

@@ -55,6 +55,7 @@ impl StreamInventory {
             for replica in replicas {
                 let Some(own) = read_twice(&replica.node_id) else { continue };
                 let fuller = all.iter().filter(|other| own.lacks_messages_of(other, newest_seq)).count();
+                stream.replication.has_unequal_counts |= fuller > 0;
                 if fuller > 0 && (!is_interest_stream || own.most_messages(newest_seq) < needed()) {
                     replica.suspicion.get_or_insert(ReplicaSuspicion::MessageCount);
                 }

@@ -56,63 +56,6 @@ impl InventoryStream {
         }
         sum_disjoint_backlogs(backlogs)
     }
-
-    /// Returns whether no replica of this interest stream is suspect, although one seems to lack needed messages.
-    ///
-    /// A suspicion needs a gap that is larger than the traffic between two readings, so a small one comes and goes.
-    #[must_use]
-    pub fn may_hide_short_replica(&self) -> bool {
-        if !self.has_interest_retention() || !self.suspect_replicas().is_empty() {
-            return false;
-        }
-
-        // A replica that is only behind will still get the newest messages.
-        let replicas = self.replication.replicas.iter().filter_map(|replica| replica.contents);
-        let newest_seq = replicas.clone().map(|contents| contents.last_seq).max().unwrap_or_default();
-        let counts =
-            replicas.map(|contents| contents.messages.saturating_add(newest_seq - contents.last_seq));
-        let fewest = counts.clone().min().unwrap_or_default();
-        let most = counts.max().unwrap_or_default();
-        fewest < most.min(self.combined_backlog())
-    }
-
-    /// Returns whether a replica [seems short](Self::may_hide_short_replica), and acknowledgements do not explain that,
-    /// because one replica still has not removed as many messages as another had in the `earlier` inventory.
-    #[must_use]
-    pub fn keeps_short_replica_since(&self, earlier: &Self) -> bool {
-        self.may_hide_short_replica() && earlier.removed_counts().max() > self.removed_counts().min()
-    }
-
-    /// Returns those of the `emptied_nodes` whose replica of this interest stream has fewer messages than another, if the
-    /// other nodes are a majority from which it can be rebuilt.
-    ///
-    /// A server that has lost its store skips messages until its consumers arrive. Exhausted messages that it has copied
-    /// can make up for that gap in its count, so the backlogs cannot clear such a replica.
-    #[must_use]
-    pub fn short_replicas_among(&self, emptied_nodes: &[String]) -> Vec<&str> {
-        let replicas = &self.replication.replicas;
-        let emptied: Vec<_> =
-            replicas.iter().filter(|replica| emptied_nodes.contains(&replica.node_id)).collect();
-        if !self.has_interest_retention() || 2 * emptied.len() >= replicas.len() {
-            return Vec::new();
-        }
-
-        let fewest_removed = self.removed_counts().min().unwrap_or_default();
-        let mut short = Vec::new();
-        for replica in emptied {
-            if let Some(contents) = replica.contents
-                && contents.last_seq.saturating_sub(contents.messages) > fewest_removed
-            {
-                short.push(replica.node_id.as_str());
-            }
-        }
-        short
-    }
-
-    fn removed_counts(&self) -> impl Iterator<Item = u64> {
-        let replicas = self.replication.replicas.iter().filter_map(|replica| replica.contents);
-        replicas.map(|contents| contents.last_seq.saturating_sub(contents.messages))
-    }
 }
 
 /// Adds up the backlogs of consumers that cannot share a message, starting with the largest. Each comes with its subjects.

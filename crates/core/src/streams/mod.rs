@@ -16,6 +16,7 @@ mod divergence;
 mod gate;
 mod history;
 mod interest;
+mod interest_gaps;
 mod name_list;
 mod placement_tags;
 mod plan;
@@ -47,6 +48,7 @@ pub use consumer_leaders::ConsumerLeaderTracker;
 pub use copy_progress::CopyProgress;
 pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
+pub use interest_gaps::{SequenceComparisonSchedule, StoredMessage, StoredSequences};
 pub use name_list::{format_name_list, format_short_name_list, max_list_len, show_full_lists};
 pub use placement_tags::tags_match;
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};
@@ -293,6 +295,19 @@ pub struct StreamContents {
     pub last_seq: u64,
 }
 
+impl StreamContents {
+    /// Returns the number of sequence numbers up to `last_seq` that have no message.
+    fn removed(self) -> u64 {
+        self.last_seq.saturating_sub(self.messages)
+    }
+
+    /// Returns the number of sequence numbers from `first_seq` to `last_seq` that have no message.
+    #[must_use]
+    pub fn deleted(self) -> u64 {
+        self.removed().saturating_sub(self.first_seq.saturating_sub(1))
+    }
+}
+
 /// The times at which a stream's first and last messages were stored. They tell a message from a later one that was
 /// given the same sequence number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -428,6 +443,9 @@ pub struct ReplicationState {
     /// The name of a stream's Raft group, which even a single replica has. Scaling the stream can change it.
     #[serde(skip)]
     pub raft_group: Option<String>,
+    /// Whether two readings agree that one replica of a stream has fewer messages than another.
+    #[serde(skip)]
+    pub has_unequal_counts: bool,
     /// The nodes that should lead this consumer of an interest stream, because the stream's other replicas may lack
     /// messages that it needs. It is empty if any node may lead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

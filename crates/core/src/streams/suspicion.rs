@@ -46,6 +46,29 @@ impl InventoryStream {
         suspects.map(|replica| replica.node_id.as_str()).collect()
     }
 
+    /// Returns the nodes whose replicas of this interest stream stay suspect until they are rebuilt, whatever their counts.
+    ///
+    /// A comparison has shown that the other replicas have every needed message, so these have no say in a repair.
+    #[must_use]
+    pub fn replicas_to_rebuild(&self) -> Vec<&str> {
+        if !self.has_interest_retention() {
+            return Vec::new();
+        }
+
+        let replicas = self.replication.replicas.iter();
+        let failed =
+            replicas.filter(|replica| replica.suspicion == Some(ReplicaSuspicion::FailedVerification));
+        failed.map(|replica| replica.node_id.as_str()).collect()
+    }
+
+    /// Returns whether most of the replicas that have a say are not suspect, so that a repair can copy them.
+    #[must_use]
+    pub fn has_intact_majority(&self) -> bool {
+        let assigned = self.replication.replicas.len();
+        let intact = assigned - self.suspect_replicas().len();
+        2 * intact > assigned - self.replicas_to_rebuild().len()
+    }
+
     /// Returns the leader if its replica is suspect. A replica that was added or moved now would inherit its damage.
     #[must_use]
     pub fn suspect_leader(&self) -> Option<&str> {

@@ -68,6 +68,9 @@ pub struct ReplicaVerification {
     pub first_bad_seq: Option<u64>,
     /// Whether it is one of a majority of the stream's replicas that agree on every message.
     pub in_majority: bool,
+    /// Whether this replica of an interest stream lacks messages that a consumer needs. Their number is not known.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_rebuild: bool,
 }
 
 /// The version that each replica has of one message: `None` if it lacks the message, and otherwise the index of the first
@@ -174,6 +177,7 @@ impl DivergenceTally {
                 differing: 0,
                 first_bad_seq: None,
                 in_majority: (0..replicas.len()).filter(agrees).count() * 2 > assigned,
+                needs_rebuild: false,
             };
             for (versions, (count, first_seq)) in &self.kinds {
                 let sharing = versions.iter().filter(|version| **version == versions[index]).count();
@@ -198,28 +202,41 @@ impl InventoryStream {
     /// Judges the running replicas by their message counts alone, for a stream whose messages cannot be read.
     #[must_use]
     pub fn judge_by_counts(&self) -> Vec<ReplicaVerification> {
+        let to_rebuild = self.replicas_to_rebuild();
         let read = self.replication.replicas.iter().filter_map(|replica| Some((replica, replica.contents?)));
+        let (discarded, voting): (Vec<_>, Vec<_>) =
+            read.partition(|(replica, _)| to_rebuild.contains(&replica.node_id.as_str()));
         let counts: Vec<_> =
-            read.clone().map(|(replica, own)| (replica.node_id.as_str(), own.messages)).collect();
+            voting.iter().map(|(replica, own)| (replica.node_id.as_str(), own.messages)).collect();
         let highest = counts.iter().map(|(_, messages)| *messages).max().unwrap_or_default();
 
-        let deficits: Vec<_> = read
+        let deficits: Vec<_> = voting
+            .iter()
             .map(|(replica, own)| {
-                let is_suspect = match replica.suspicion {
-                    Some(ReplicaSuspicion::MessageCount) => true,
-                    // Counts cannot clear a replica of an interest stream, so only a rebuild does.
-                    Some(ReplicaSuspicion::FailedVerification) => self.has_interest_retention(),
-                    None => false,
-                };
+                let is_suspect = replica.suspicion == Some(ReplicaSuspicion::MessageCount);
                 if is_suspect { Some((highest - own.messages).max(1)) } else { None }
             })
             .collect();
-
         let kinds = deficits.iter().flatten().map(|deficit| {
             let versions = deficits.iter().map(|other| if *other == Some(*deficit) { None } else { Some(0) });
             (versions.collect(), (*deficit, None))
         });
-        DivergenceTally { kinds: kinds.collect() }.judge(&counts, self.replication.replicas.len())
+        let voters = self.replication.replicas.len() - to_rebuild.len();
+        let mut replicas = DivergenceTally { kinds: kinds.collect() }.judge(&counts, voters);
+
+        for (replica, own) in discarded {
+            replicas.push(ReplicaVerification {
+                node_id: replica.node_id.clone(),
+                messages: own.messages,
+                missing: 0,
+                differing: 0,
+                first_bad_seq: None,
+                in_majority: false,
+                needs_rebuild: true,
+            });
+        }
+        replicas.sort_by(|left, right| left.node_id.cmp(&right.node_id));
+        replicas
     }
 
     /// Returns the highest sequence number below which a majority of the replicas has no message.
@@ -237,7 +254,7 @@ impl ReplicaVerification {
     /// Returns whether the replica lacks a message or has a disputed version of one.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
-        self.missing > 0 || self.differing > 0
+        self.missing > 0 || self.differing > 0 || self.needs_rebuild
     }
 
     fn describe_damage(&self) -> Option<String> {
@@ -246,6 +263,9 @@ impl ReplicaVerification {
         }
 
         let mut damage = Vec::new();
+        if self.needs_rebuild {
+            damage.push("lacks messages that a consumer needs".to_owned());
+        }
         if self.missing > 0 {
             damage.push(format!("lacks {}", format_count(self.missing, "message")));
         }

@@ -6,10 +6,11 @@
 //!            └────────────────────────────── repair (once) ◄────────────────────────────┘
 //! ```
 //!
-//! It holds one batch of messages for each replica, whatever the size of the stream. It never reads from an interest or
-//! work-queue stream. Without a repair, it only records failed replicas in a stream's metadata, and gives another leader
-//! to a consumer of an interest stream whose leader could hide a gap.
+//! It holds one batch of messages for each replica, whatever the size of the stream. Reading would consume the messages of
+//! other streams, so it compares a work queue by its counts, and an interest stream by its sequence numbers. Without a repair,
+//! it only records failed replicas in a stream's metadata, and lets each replica of an interest stream lead for a moment.
 
+mod interest;
 mod reader;
 mod repair;
 
@@ -27,8 +28,9 @@ use forest_core::streams::verification::{
     DivergenceTally, ReplicaComparison, ReplicaRepairPlan, ReplicaRepairRefusal, ReplicaVerification,
     StreamVerification, VerificationOutcome, VerificationReport,
 };
-use forest_core::streams::{InventoryCompleteness, InventoryConsumer, InventoryStream, StreamInventory};
+use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory};
 use futures::future::try_join_all;
+use interest::SequenceComparison;
 use reader::{ReplicaReader, TemporaryConsumers};
 
 use crate::client::NatsClient;
@@ -43,8 +45,8 @@ const CONFIRMATION_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::fr
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a difference in message counts must last.
 const COUNT_CONFIRMATION_DELAY: Duration = Duration::from_secs(3);
-/// Number of further inventories in which a doubtful replica of an interest stream is looked at.
-const MAX_RECOUNTS: u32 = 8;
+/// Time between the first two inventories, in which consumers that keep up finish their messages.
+const SECOND_INVENTORY_DELAY: Duration = Duration::from_secs(1);
 /// Number of consecutive attempts to read the replicas that may fail without comparing a single message.
 const MAX_FRUITLESS_ATTEMPTS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,6 +57,10 @@ const MAX_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
 /// Minimum interval between two progress reports about the same step.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The details of a stream that cannot be read.
+const COUNTS_ONLY: &str = "the message counts were compared, but not the contents";
+const SEQUENCES_ONLY: &str = "the sequence numbers of unread messages were compared, but not the contents";
+
 /// The streams to verify, and the response to a divergence.
 #[derive(Debug, Clone, Copy)]
 pub struct VerificationOptions<'a> {
@@ -64,8 +70,6 @@ pub struct VerificationOptions<'a> {
     pub repair: bool,
     /// Whether a repair may discard messages that the majority lacks.
     pub accept_data_loss: bool,
-    /// The nodes that have just started with an empty store. See [`InventoryStream::short_replicas_among`].
-    pub emptied_nodes: &'a [String],
     /// Whether to pause between batches, so that the servers spend about a fifth of the time on the comparison.
     pub is_throttled: bool,
 }
@@ -118,7 +122,8 @@ pub async fn verify_streams(
         VerificationProgress { print: progress, prefix: String::new(), printed_at: Instant::now() };
     let working_since = if options.is_throttled { Some(Instant::now()) } else { None };
     let throttle = Throttle { working_since };
-    let mut verifier = StreamVerifier { nats, observer, inventory, progress, throttle };
+    let first_inventory = Arc::clone(&inventory);
+    let mut verifier = StreamVerifier { nats, observer, first_inventory, inventory, progress, throttle };
 
     let mut streams = Vec::new();
     for (number, name) in (1..).zip(&names) {
@@ -182,6 +187,7 @@ enum Coverage {
 struct StreamVerifier {
     nats: NatsClient,
     observer: Arc<dyn ClusterObserver>,
+    first_inventory: Arc<StreamInventory>,
     /// The latest inventory. It is renewed only when it is too old for a stream, because it covers the whole forest.
     inventory: Arc<StreamInventory>,
     progress: VerificationProgress,
@@ -194,7 +200,7 @@ impl StreamVerifier {
         name: &str,
         options: VerificationOptions<'_>,
     ) -> StreamVerification {
-        let mut result = self.verify(name, options.emptied_nodes).await;
+        let mut result = self.verify(name).await;
         if !options.repair || result.outcome != VerificationOutcome::Diverged {
             return result;
         }
@@ -209,7 +215,7 @@ impl StreamVerifier {
             return result;
         }
 
-        let second = self.verify(name, &[]).await;
+        let second = self.verify(name).await;
         match second.outcome {
             VerificationOutcome::Identical | VerificationOutcome::Skipped => StreamVerification {
                 outcome: VerificationOutcome::Repaired,
@@ -223,7 +229,7 @@ impl StreamVerifier {
         }
     }
 
-    async fn verify(&mut self, name: &str, emptied_nodes: &[String]) -> StreamVerification {
+    async fn verify(&mut self, name: &str) -> StreamVerification {
         let mut result = StreamVerification {
             name: name.to_owned(),
             outcome: VerificationOutcome::Identical,
@@ -231,7 +237,7 @@ impl StreamVerifier {
             replicas: Vec::new(),
         };
 
-        let coverage = match self.examine(name, emptied_nodes, &mut result.replicas).await {
+        let coverage = match self.examine(name, &mut result.replicas).await {
             Ok(coverage) => coverage,
             Err(StreamVerifyError::Request(err)) if err.is(NatsApiErrorKind::StreamNotFound) => {
                 Coverage::Skipped(StreamVerifyError::Deleted.to_string())
@@ -261,7 +267,6 @@ impl StreamVerifier {
     async fn examine(
         &mut self,
         name: &str,
-        emptied_nodes: &[String],
         replicas: &mut Vec<ReplicaVerification>,
     ) -> Result<Coverage, StreamVerifyError> {
         let skipped = |reason: &str| Ok(Coverage::Skipped(reason.to_owned()));
@@ -280,29 +285,29 @@ impl StreamVerifier {
 
         let info = self.wait_for_replicas(name).await?;
         let stream = self.stream(name)?.clone();
-        let is_readable = info.config.has_limits_retention();
-        *replicas = if is_readable { self.compare(&stream, &info).await? } else { Vec::new() };
-
-        // The inventory finds unequal counts by itself, and a replica that was not compared keeps its record.
-        let mut failed = failed_replicas(&info.config.metadata);
         let unread = stream.replication.replicas.iter().filter(|replica| replica.contents.is_none());
         let unread: Vec<_> = unread.map(|replica| replica.node_id.as_str()).collect();
-        if stream.has_interest_retention() {
-            failed.retain(|node| stream.replication.replica_on(node).is_some());
-            failed.extend(stream.short_replicas_among(emptied_nodes));
-        } else {
-            failed.retain(|node| unread.contains(node));
-        }
 
-        let damaged = replicas.iter().filter(|replica| replica.is_damaged());
-        failed.extend(damaged.map(|replica| replica.node_id.as_str()));
-        if failed != failed_replicas(&info.config.metadata) {
-            self.record_failed_replicas(name, &failed).await?;
-            // Such a stream is judged by an inventory, which must show the new record.
-            if stream.has_interest_retention() {
-                Poller::without_timeout(COUNT_CONFIRMATION_DELAY).pause().await;
-                self.inventory = self.observer.inventory().await?;
+        let is_readable = info.config.has_limits_retention();
+        let mut coverage = Coverage::Skipped(COUNTS_ONLY.to_owned());
+        if is_readable {
+            *replicas = self.compare(&stream, &info).await?;
+            coverage = Coverage::Complete;
+
+            // The inventory finds unequal counts by itself, and a replica that was not compared keeps its record.
+            let mut failed = failed_replicas(&info.config.metadata);
+            failed.retain(|node| unread.contains(node));
+            let damaged = replicas.iter().filter(|replica| replica.is_damaged());
+            failed.extend(damaged.map(|replica| replica.node_id.as_str()));
+            if failed != failed_replicas(&info.config.metadata) {
+                self.record_failed_replicas(name, &failed).await?;
             }
+        } else if stream.has_interest_retention()
+            && unread.is_empty()
+            && let SequenceComparison::Gaps(nodes) = self.compare_sequences(name, &info).await?
+        {
+            self.record_gaps(name, &info, &nodes).await?;
+            coverage = Coverage::Skipped(SEQUENCES_ONLY.to_owned());
         }
 
         if !has_damage(replicas) {
@@ -314,74 +319,45 @@ impl StreamVerifier {
         }
 
         if !unread.is_empty() {
-            let detail = format!("no replica is running on {}", unread.join(", "));
-            return Ok(Coverage::Failed(detail));
+            return Ok(Coverage::Failed(format!("no replica is running on {}", unread.join(", "))));
         }
-        if !has_damage(replicas) && self.stream(name)?.keeps_short_replica_since(&stream) {
-            let detail = "a replica seems to lack unread messages; pause the publishers and try again";
-            return Ok(Coverage::Failed(detail.to_owned()));
+        Ok(coverage)
+    }
+
+    /// Records that exactly the replicas on `nodes` have gaps, and renews the inventory, by which the stream is judged.
+    async fn record_gaps(
+        &mut self,
+        name: &str,
+        info: &StreamInfo,
+        nodes: &BTreeSet<String>,
+    ) -> NatsResult<()> {
+        let failed = nodes.iter().map(String::as_str).collect();
+        if failed != failed_replicas(&info.config.metadata) {
+            self.record_failed_replicas(name, &failed).await?;
+            self.inventory = self.observer.inventory().await?;
         }
-        match is_readable {
-            true => Ok(Coverage::Complete),
-            false => skipped("only message counts were compared, because reading would consume its messages"),
+        Ok(())
+    }
+
+    /// Renews the inventory if it is still the first one.
+    async fn ensure_second_inventory(&mut self) -> NatsResult<()> {
+        if Arc::ptr_eq(&self.first_inventory, &self.inventory) {
+            Poller::without_timeout(SECOND_INVENTORY_DELAY).pause().await;
+            self.inventory = self.observer.inventory().await?;
         }
+        Ok(())
     }
 
     /// Judges the replicas by their message counts. A difference must still be there in a later inventory.
     async fn confirm_counts(&mut self, name: &str) -> Result<Vec<ReplicaVerification>, StreamVerifyError> {
-        let counted = self.count_replicas(name).await?;
-        if !has_damage(&counted) {
+        let counted = self.stream(name)?.judge_by_counts();
+        if counted.iter().all(|replica| replica.missing == 0) {
             return Ok(counted);
         }
 
         Poller::without_timeout(COUNT_CONFIRMATION_DELAY).pause().await;
         self.inventory = self.observer.inventory().await?;
-        self.count_replicas(name).await
-    }
-
-    /// Judges the replicas by the latest inventory, or by a later one if traffic may have hidden a gap from it.
-    async fn count_replicas(&mut self, name: &str) -> Result<Vec<ReplicaVerification>, StreamVerifyError> {
-        self.move_consumers_to_fuller_replicas(name).await?;
-
-        for _ in 0..MAX_RECOUNTS {
-            if !self.stream(name)?.may_hide_short_replica() {
-                break;
-            }
-            Poller::without_timeout(POLL_INTERVAL).pause().await;
-            self.inventory = self.observer.inventory().await?;
-        }
         Ok(self.stream(name)?.judge_by_counts())
-    }
-
-    /// Transfers the leadership of the consumers whose backlogs may be too low, until an inventory shows a gap or has none
-    /// of them left.
-    async fn move_consumers_to_fuller_replicas(&mut self, name: &str) -> Result<(), StreamVerifyError> {
-        // A leader reports no backlog just after its election, so an immediate inventory would prove nothing.
-        let poller = Poller::new(STALL_TIMEOUT, COUNT_CONFIRMATION_DELAY);
-        loop {
-            let stream = self.stream(name)?;
-            let is_doubtful = stream.consumers.iter().any(InventoryConsumer::needs_fuller_leader);
-            if !is_doubtful || !stream.suspect_replicas().is_empty() {
-                return Ok(());
-            }
-
-            let mut last_error = String::new();
-            for consumer in &stream.consumers {
-                // A request fails if an agent has just started the same election, so only the next inventory decides.
-                if let Some(successor) = consumer.fuller_successor()
-                    && let Err(err) =
-                        self.nats.transfer_leadership(name, Some(&consumer.name), successor).await
-                {
-                    last_error = format!(" ({err})");
-                    break;
-                }
-            }
-
-            let condition = format!("fuller replicas lead the consumers{last_error}");
-            self.progress.update(&format!("waiting until {condition}"));
-            poller.pause_or(StreamVerifyError::Stalled(condition)).await?;
-            self.inventory = self.observer.inventory().await?;
-        }
     }
 
     /// Compares the running replicas up to the last message that any of them is known to have.

@@ -520,8 +520,10 @@ fn short_replica_of_an_interest_stream_is_found_although_it_leads_the_filtered_c
 
     hide_gap();
     let (_, report) = forest.cli.run(&["stream", "verify", "grove"]);
-    let (outcome, missing) = findings(&report, "events");
-    assert!(outcome == "diverged" && matches!(missing[..], [0, 0, 10..MESSAGES]), "{report:#}");
+    let replicas = report["streams"][0]["replicas"].as_array().unwrap();
+    let damaged: Vec<_> = replicas.iter().map(|replica| replica["needs_rebuild"] == true).collect();
+    assert_eq!(findings(&report, "events").0, "diverged", "{report:#}");
+    assert_eq!(damaged, [false, false, true], "{report:#}");
 
     hide_gap();
     forest.cli.run_ok(&["stream", "verify", "grove", "--repair"]);

@@ -5,9 +5,10 @@ use serde_json::{Value, json};
 use super::*;
 use crate::nats::monitor::JetStreamMetadata;
 use crate::streams::suspicion::set_failed_replicas;
+use crate::streams::verification::{ReplicaRepairPlan, ReplicaRepairRefusal};
 use crate::streams::{
-    AssignedStreams, BalanceOptions, BalancePlan, ConsumerLeaderTracker, StreamHealthInputs,
-    StreamProblemTracker, test_inventory,
+    AssignedStreams, BalanceOptions, BalancePlan, ConsumerLeaderTracker, InventoryStream, StreamHealthInputs,
+    StreamProblemTracker,
 };
 
 /// The first sequence number, last sequence number and message count of the replicas on `n1`, `n2` and `n3`.
@@ -175,23 +176,6 @@ fn replica_of_an_interest_stream_is_suspect_only_if_it_lacks_what_consumers_need
 }
 
 #[test]
-fn short_replica_of_an_interest_stream_is_doubtful_even_without_a_suspicion() {
-    for (third, is_doubtful) in [((1, 100, 87), true), ((1, 97, 87), false), ((1, 100, 95), false)] {
-        let counts = [(1, 100, 90), (1, 100, 90), third];
-        let mut stream = inventory(&json!({"retention": "interest"}), counts, counts).streams.remove(0);
-        let mut absent = test_inventory::consumer("absent", "+++", 0);
-        absent.progress.as_mut().unwrap().undelivered = 90;
-        stream.consumers.push(absent);
-
-        assert_eq!(stream.may_hide_short_replica(), is_doubtful, "{third:?}");
-        assert_eq!(stream.keeps_short_replica_since(&stream), is_doubtful, "{third:?}");
-
-        let before_acknowledgements = inventory(&json!({}), [(1, 100, 99); 3], [(1, 100, 99); 3]);
-        assert!(!stream.keeps_short_replica_since(&before_acknowledgements.streams[0]));
-    }
-}
-
-#[test]
 fn repair_is_not_advised_if_only_one_replica_has_all_messages() {
     let counts = [TRUNCATED, TRUNCATED, INTACT];
     let inventory = inventory(&json!({}), counts, counts);
@@ -285,11 +269,49 @@ fn consumer_keeps_its_leader_unless_a_gap_may_lie_ahead_of_it() {
         // The third replica is new. Its unwanted messages could hide a gap of its own.
         ([6, 6, 9], json!({"num_pending": 6}), None),
     ] {
-        // A verification gets its inventory from the agent, as JSON.
+        // A rebalance gets its inventory from the agent, as JSON.
         let sent = serde_json::to_value(led_by("n1", messages, &report)).unwrap();
         let inventory: StreamInventory = serde_json::from_value(sent).unwrap();
         assert_eq!(inventory.streams[0].consumers[0].fuller_successor(), successor, "{messages:?} {report}");
     }
+}
+
+/// Returns an interest stream whose replicas have these counts, with a record of the `failed` ones.
+fn with_failed_replicas(messages: [u64; 3], failed: &[usize]) -> InventoryStream {
+    let mut stream = led_by("n1", messages, &json!({"num_pending": 6})).streams.remove(0);
+    for &index in failed {
+        stream.replication.replicas[index].suspicion = Some(ReplicaSuspicion::FailedVerification);
+    }
+    stream
+}
+
+#[test]
+fn replica_with_a_proven_gap_is_rebuilt_from_the_others_whatever_their_number() {
+    let mut pair = with_failed_replicas([9, 9, 9], &[1]);
+    pair.replication.replicas.pop();
+
+    for (stream, sources) in [
+        (with_failed_replicas([9, 8, 9], &[1]), vec!["n1", "n3"]),
+        (with_failed_replicas([9, 8, 8], &[1, 2]), vec!["n1"]),
+        (pair, vec!["n1"]),
+    ] {
+        let replicas = stream.judge_by_counts();
+        let plan = ReplicaRepairPlan::new(&replicas, replicas.len(), false).unwrap();
+
+        assert!(stream.has_intact_majority());
+        assert_eq!(Vec::from_iter(plan.sources), sources);
+        assert_eq!(Vec::from_iter(plan.discarded), stream.replicas_to_rebuild());
+    }
+}
+
+#[test]
+fn replica_with_a_proven_gap_does_not_outvote_the_others() {
+    let stream = with_failed_replicas([9, 9, 2], &[1]);
+    assert_eq!(stream.suspect_replicas(), ["n2", "n3"]);
+
+    assert!(!stream.has_intact_majority());
+    let replicas = stream.judge_by_counts();
+    assert_eq!(ReplicaRepairPlan::new(&replicas, 3, false), Err(ReplicaRepairRefusal::NoMajority));
 }
 
 #[test]
@@ -302,21 +324,4 @@ fn balancing_gives_no_consumer_to_a_shorter_replica() {
     assert_eq!(count_transfers([5, 5, 5]), 2);
     assert_eq!(count_transfers([5, 5, 6]), 2);
     assert_eq!(count_transfers([5, 6, 6]), 1);
-}
-
-#[test]
-fn short_replica_of_an_emptied_node_is_damaged_although_its_count_covers_the_backlog() {
-    let mut stream = led_by("n1", [9, 8, 9], &json!({"num_pending": 6})).streams.remove(0);
-    assert!(stream.suspect_replicas().is_empty());
-
-    assert_eq!(stream.short_replicas_among(&["n2".to_owned()]), ["n2"]);
-    assert!(stream.short_replicas_among(&["n3".to_owned()]).is_empty());
-    assert!(
-        stream.short_replicas_among(&["n2".to_owned(), "n3".to_owned()]).is_empty(),
-        "no majority is left"
-    );
-
-    stream.replication.replicas[1].suspicion = Some(ReplicaSuspicion::FailedVerification);
-    let missing: Vec<_> = stream.judge_by_counts().iter().map(|replica| replica.missing).collect();
-    assert_eq!(missing, [0, 1, 0]);
 }

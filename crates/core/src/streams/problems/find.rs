@@ -111,9 +111,8 @@ fn inventory_problems(inventory: &StreamInventory) -> Vec<ProblemSighting> {
 
         let suspects: Vec<_> = stream.suspect_replicas().into_iter().map(str::to_owned).collect();
         if !suspects.is_empty() {
-            let lacks_intact_majority = suspects.len() * 2 >= replication.replicas.len();
             let mut diverged = sighting(Reason::StreamDiverged, suspects);
-            diverged.facts.fixed = lacks_intact_majority;
+            diverged.facts.fixed = !stream.has_intact_majority();
             found.push(diverged);
         }
 

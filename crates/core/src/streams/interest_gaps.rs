@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::{
     DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamContents, StreamInventory,
@@ -20,8 +21,9 @@ use crate::nats::subjects::subject_covers;
 
 /// Minimum interval between two comparisons of a stream whose servers have all been running in the meantime.
 const REPEAT_INTERVAL: Duration = Duration::from_mins(10);
-/// Time before its expiry from which a message may be gone on a server whose clock is ahead.
-const EXPIRY_MARGIN: SignedDuration = SignedDuration::from_mins(1);
+/// Time before its expiry from which a message may be gone on a server whose clock is ahead. A tenth of `max_age` applies
+/// if that is shorter.
+const MAX_EXPIRY_MARGIN: SignedDuration = SignedDuration::from_mins(1);
 
 /// The sequence numbers that a replica holds. This is the `state` in a `STREAM.INFO` response with `deleted_details`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -44,32 +46,16 @@ impl StoredSequences {
         self.messages == 0 || (is_complete && self.deleted.is_sorted())
     }
 
-    /// Returns whether the replica holds the message `seq`.
-    #[must_use]
-    pub fn contains(&self, seq: u64) -> bool {
+    fn contains(&self, seq: u64) -> bool {
         let is_in_range = self.messages > 0 && (self.first_seq..=self.last_seq).contains(&seq);
         is_in_range && self.deleted.binary_search(&seq).is_err()
     }
 
-    /// Returns the sequence numbers above `floor` that this replica has passed without a message although `other` has one.
-    ///
-    /// If this replica is close to a limit in `config`, those before its first message are left out. Each server applies the
-    /// limits by itself, and unwanted messages count towards them.
-    pub fn missing_from<'a>(
-        &'a self,
-        other: &'a Self,
-        floor: u64,
-        config: &StreamConfig,
-    ) -> impl Iterator<Item = u64> + use<'a> {
+    fn is_nearly_full(&self, config: &StreamConfig) -> bool {
         let is_near = |used: u64, limit: i64| {
             u64::try_from(limit).is_ok_and(|limit| limit > 0 && used >= limit - limit / 10)
         };
-        let is_nearly_full = is_near(self.messages, config.max_msgs) || is_near(self.bytes, config.max_bytes);
-
-        let first_seq = if self.messages == 0 { self.last_seq.saturating_add(1) } else { self.first_seq };
-        let start = if is_nearly_full { first_seq } else { other.first_seq.max(floor) };
-        let absent = (start..first_seq).chain(self.deleted.iter().copied());
-        absent.filter(move |seq| *seq > floor && other.contains(*seq))
+        is_near(self.messages, config.max_msgs) || is_near(self.bytes, config.max_bytes)
     }
 }
 
@@ -81,26 +67,70 @@ pub struct StoredMessage {
     time: Timestamp,
 }
 
-impl StoredMessage {
-    /// Returns whether the `max_age` in `config` may have removed this message from some replica by `now`.
-    #[must_use]
-    pub fn may_have_expired(&self, config: &StreamConfig, now: Timestamp) -> bool {
-        config.max_age > 0
-            && now.duration_since(self.time) + EXPIRY_MARGIN >= SignedDuration::from_nanos(config.max_age)
+/// The readings by which the replicas of an interest stream are judged.
+#[derive(Debug)]
+pub struct SequenceReadings<'a> {
+    /// The stream's configuration.
+    pub config: &'a StreamConfig,
+    /// The sequence numbers of every replica, by node.
+    pub replicas: BTreeMap<&'a str, StoredSequences>,
+    /// The leaders' reports on the consumers. They must have been read after all `replicas`.
+    pub consumers: Vec<ConsumerInfo>,
+}
+
+impl SequenceReadings<'_> {
+    /// Returns the sequence numbers that `own` has passed without a message, although `other` has one and neither the
+    /// consumers' progress nor a limit explains that.
+    pub fn disputed<'a>(
+        &'a self,
+        own: &'a StoredSequences,
+        other: &'a StoredSequences,
+    ) -> impl Iterator<Item = u64> + 'a {
+        let floors = self.consumers.iter().map(|consumer| consumer.ack_floor.stream_seq);
+        let floor = floors.min().unwrap_or(u64::MAX);
+        let first_seq = if own.messages == 0 { own.last_seq.saturating_add(1) } else { own.first_seq };
+
+        // Each server applies the limits by itself. Unwanted messages make it evict sooner, and a gap makes it evict later.
+        let is_nearly_full = own.is_nearly_full(self.config);
+        let is_evicted =
+            move |seq: u64| is_nearly_full && (own.messages >= other.messages || !self.is_in_majority(seq));
+
+        let older = (other.first_seq.max(floor)..first_seq).filter(move |seq| !is_evicted(*seq));
+        older.chain(own.deleted.iter().copied()).filter(move |seq| *seq > floor && other.contains(*seq))
     }
 
-    /// Returns whether `consumer` has yet to receive this message.
+    /// Returns whether every replica must hold `message` at the time `now`, because a consumer has not finished with it.
     #[must_use]
-    pub fn is_ahead_of(&self, consumer: &ConsumerInfo) -> bool {
+    pub fn is_needed(&self, message: &StoredMessage, now: Timestamp) -> bool {
+        let max_age = SignedDuration::from_nanos(self.config.max_age);
+        let margin = MAX_EXPIRY_MARGIN.min(max_age / 10);
+        if max_age.is_positive() && now.duration_since(message.time) + margin >= max_age {
+            return false;
+        }
+
+        self.consumers.iter().any(|consumer| self.is_needed_by(message, consumer))
+    }
+
+    fn is_needed_by(&self, message: &StoredMessage, consumer: &ConsumerInfo) -> bool {
         let filters = consumer.config.selected_subjects();
-        self.seq > consumer.delivered.stream_seq
-            && filters.iter().any(|filter| subject_covers(filter, &self.subject))
+        if !filters.iter().any(|filter| subject_covers(filter, &message.subject)) {
+            return false;
+        }
+
+        // A new replica can hold messages that the others have rightly skipped or removed.
+        let is_in_majority = self.is_in_majority(message.seq);
+        if message.seq > consumer.delivered.stream_seq {
+            return is_in_majority || consumer.created.is_none_or(|created| created <= message.time);
+        }
+
+        // The servers do not say which delivered messages are pending, and which have used up `max_deliver`.
+        let may_be_pending = consumer.num_ack_pending > 0 && message.seq > consumer.ack_floor.stream_seq;
+        let max_deliver = consumer.config.other.get("max_deliver").and_then(Value::as_i64);
+        may_be_pending && is_in_majority && max_deliver.is_none_or(|limit| limit <= 0)
     }
 
-    /// Returns whether this message is older than `consumer`. It may then have been unwanted when it arrived.
-    #[must_use]
-    pub fn predates(&self, consumer: &ConsumerInfo) -> bool {
-        consumer.created.is_some_and(|created| self.time < created)
+    fn is_in_majority(&self, seq: u64) -> bool {
+        2 * self.replicas.values().filter(|replica| replica.contains(seq)).count() > self.replicas.len()
     }
 }
 
@@ -240,7 +270,7 @@ impl PastComparison {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
     use crate::streams::test_inventory::{configured_stream, consumer, forest};
@@ -255,23 +285,34 @@ mod tests {
         StoredSequences { messages, bytes: 0, first_seq, last_seq, deleted: deleted.collect() }
     }
 
+    /// Returns the readings of replicas with these `patterns`, and of one consumer.
+    fn readings<'a>(config: &'a StreamConfig, patterns: [&str; 3], consumer: Value) -> SequenceReadings<'a> {
+        let replicas = ["n1", "n2", "n3"].into_iter().zip(patterns.map(stored)).collect();
+        SequenceReadings { config, replicas, consumers: vec![serde_json::from_value(consumer).unwrap()] }
+    }
+
     #[test]
-    fn replica_misses_only_what_it_has_passed_and_another_holds() {
-        for (own, other, floor, max_msgs, expected) in [
-            ("x.xx.", "xxxxx", 0, -1, vec![2, 5]),
-            ("x.xx.", "xxxxx", 2, -1, vec![5]),
-            ("x.x", "x.xxx", 0, -1, vec![]),
-            ("..x.x", "xxxxx", 0, -1, vec![1, 2, 4]),
-            ("..x.x", "xxxxx", 0, 100, vec![1, 2, 4]),
-            ("..x.x", "xxxxx", 0, 2, vec![4]),
-            ("...", ".x.x", 0, -1, vec![2]),
-            ("x..", "...", 0, -1, vec![]),
+    fn replica_misses_what_it_has_passed_unless_that_is_acknowledged_or_evicted() {
+        for (patterns, ack_floor, max_msgs, expected) in [
+            (["x.xx.", "xxxxx", "xxxxx"], 0, -1, vec![2, 5]),
+            (["x.xx.", "xxxxx", "xxxxx"], 2, -1, vec![5]),
+            (["x.x", "x.xxx", "x.xxx"], 0, -1, vec![]),
+            (["..x.x", "xxxxx", "..x.x"], 0, -1, vec![1, 2, 4]),
+            (["...", ".x.x", ".x.x"], 0, -1, vec![2]),
+            (["x..", "...", "..."], 0, -1, vec![]),
+            // It is nearly full, but has a gap at its start.
+            ([".xxxxxxxxx", "xxxxxxxxxx", "xxxxxxxxxx"], 0, 10, vec![1]),
+            // Its unwanted message has evicted the oldest.
+            ([".xxx", "xx.x", "xx.x"], 0, 3, vec![]),
+            // The other's gap has left room for older messages.
+            (["..xxxxxxxxx", "xxx.xxxxxxx", "..xxxxxxxxx"], 0, 10, vec![]),
         ] {
-            let (own_stored, other_stored) = (stored(own), stored(other));
-            assert!(own_stored.is_consistent());
-            let missing =
-                own_stored.missing_from(&other_stored, floor, &StreamConfig { max_msgs, ..<_>::default() });
-            assert_eq!(Vec::from_iter(missing), expected, "{own} {other}");
+            let config = StreamConfig { max_msgs, ..<_>::default() };
+            let readings = readings(&config, patterns, json!({"ack_floor": {"stream_seq": ack_floor}}));
+            let disputed = readings.disputed(&readings.replicas["n1"], &readings.replicas["n2"]);
+
+            assert!(readings.replicas.values().all(StoredSequences::is_consistent));
+            assert_eq!(Vec::from_iter(disputed), expected, "{patterns:?}");
         }
     }
 
@@ -280,30 +321,50 @@ mod tests {
         assert!(!StoredSequences { deleted: Vec::new(), ..stored("x.x") }.is_consistent());
     }
 
-    #[test]
-    fn message_is_ahead_of_a_consumer_that_selects_it_and_has_not_received_it() {
-        let message = json!({"seq": 7, "subject": "I.a", "time": "2027-01-01T12:00:00Z"});
-        let message: StoredMessage = serde_json::from_value(message).unwrap();
-        let consumer = |info: Value| serde_json::from_value::<ConsumerInfo>(info).unwrap();
+    const IN_MAJORITY: [&str; 3] = ["x.x", "xxx", "xxx"];
+    const IN_MINORITY: [&str; 3] = ["x.x", "x.x", "xxx"];
 
-        assert!(message.is_ahead_of(&consumer(json!({"delivered": {"stream_seq": 6}}))));
-        assert!(message.is_ahead_of(&consumer(json!({"config": {"filter_subjects": ["J", "I.*"]}}))));
-        assert!(!message.is_ahead_of(&consumer(json!({"config": {"filter_subject": "I.b"}}))));
-        assert!(!message.is_ahead_of(&consumer(json!({"delivered": {"stream_seq": 7}}))));
-
-        assert!(message.predates(&consumer(json!({"created": "2027-01-01T13:00:00Z"}))));
-        assert!(!message.predates(&consumer(json!({"created": "2027-01-01T11:00:00Z"}))));
+    fn second_message() -> StoredMessage {
+        StoredMessage { seq: 2, subject: "I.a".to_owned(), time: Timestamp::UNIX_EPOCH }
     }
 
     #[test]
-    fn message_near_its_expiry_may_be_gone() {
-        let message = StoredMessage { seq: 1, subject: String::new(), time: Timestamp::UNIX_EPOCH };
-        let hourly = StreamConfig { max_age: 3_600_000_000_000, ..<_>::default() };
-        let after = |seconds| Timestamp::from_second(seconds).unwrap();
+    fn message_is_needed_until_each_consumer_that_wanted_it_has_finished_with_it() {
+        let later = json!({"created": "2027-01-01T12:00:00Z"});
+        let pending =
+            |config: Value| json!({"delivered": {"stream_seq": 3}, "num_ack_pending": 1, "config": config});
 
-        assert!(!message.may_have_expired(&hourly, after(3500)));
-        assert!(message.may_have_expired(&hourly, after(3590)));
-        assert!(!message.may_have_expired(&StreamConfig::default(), after(3590)));
+        for (patterns, consumer, is_needed) in [
+            (IN_MINORITY, json!({"delivered": {"stream_seq": 1}}), true),
+            (IN_MINORITY, json!({"config": {"filter_subjects": ["J", "I.*"]}}), true),
+            (IN_MAJORITY, json!({"config": {"filter_subject": "I.b"}}), false),
+            (IN_MAJORITY, json!({"delivered": {"stream_seq": 2}}), false),
+            (IN_MAJORITY, later.clone(), true),
+            (IN_MINORITY, later, false),
+            (IN_MAJORITY, pending(json!({"max_deliver": -1})), true),
+            (IN_MINORITY, pending(json!({"max_deliver": -1})), false),
+            (IN_MAJORITY, pending(json!({"max_deliver": 3})), false),
+        ] {
+            let config = StreamConfig::default();
+            let readings = readings(&config, patterns, consumer.clone());
+            assert_eq!(
+                readings.is_needed(&second_message(), Timestamp::now()),
+                is_needed,
+                "{patterns:?} {consumer}"
+            );
+        }
+    }
+
+    #[test]
+    fn message_near_its_expiry_is_not_needed() {
+        for (max_age, age, is_needed) in
+            [(3600, 3500, true), (3600, 3590, false), (60, 50, true), (60, 55, false)]
+        {
+            let config = StreamConfig { max_age: max_age * 1_000_000_000, ..<_>::default() };
+            let readings = readings(&config, IN_MAJORITY, json!({}));
+            let now = Timestamp::from_second(age).unwrap();
+            assert_eq!(readings.is_needed(&second_message(), now), is_needed, "{age} of {max_age} s");
+        }
     }
 
     /// Returns an interest stream with a backlog. Each replica has a first sequence, a last sequence and a count.

@@ -48,7 +48,7 @@ pub use consumer_leaders::ConsumerLeaderTracker;
 pub use copy_progress::CopyProgress;
 pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
-pub use interest_gaps::{SequenceComparisonSchedule, StoredMessage, StoredSequences};
+pub use interest_gaps::{SequenceComparisonSchedule, SequenceReadings, StoredMessage, StoredSequences};
 pub use name_list::{format_name_list, format_short_name_list, max_list_len, show_full_lists};
 pub use placement_tags::tags_match;
 pub use plan::balance::{BalanceOptions, BalancePlan, LeaderTransfer, ReplicaMove};

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use forest_basics::wait::Poller;
 use forest_core::nats::monitor::{ConsumerInfo, StreamInfo};
-use forest_core::streams::{InventoryStream, StoredMessage, StoredSequences};
+use forest_core::streams::{InventoryStream, SequenceReadings, StoredMessage, StoredSequences};
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -104,21 +104,13 @@ impl StreamVerifier {
         }
 
         let consumers = self.read_consumers(stream).await?;
-        let floor = consumers.iter().map(|consumer| consumer.delivered.stream_seq).min().unwrap_or(u64::MAX);
-        let is_needed = |seq: u64, message: &StoredMessage| {
-            // A new replica can hold a message that the others have rightly skipped, and that a later consumer selects.
-            let is_in_majority =
-                2 * replicas.values().filter(|held| held.contains(seq)).count() > replicas.len();
-            let mut waiting = consumers.iter().filter(|consumer| message.is_ahead_of(consumer));
-            !message.may_have_expired(&info.config, Timestamp::now())
-                && waiting.any(|consumer| is_in_majority || !message.predates(consumer))
-        };
+        let readings = SequenceReadings { config: &info.config, replicas, consumers };
 
         let mut gaps = BTreeSet::new();
         let mut unneeded = BTreeSet::new();
-        for (holder, held) in &replicas {
-            for (node, own) in &replicas {
-                for seq in own.missing_from(held, floor, &info.config) {
+        for (holder, held) in &readings.replicas {
+            for (node, own) in &readings.replicas {
+                for seq in readings.disputed(own, held) {
                     if gaps.contains(*node) {
                         break;
                     }
@@ -130,7 +122,7 @@ impl StreamVerifier {
                     }
 
                     let message = self.read_message(stream, holder, seq).await?;
-                    if message.is_some_and(|message| is_needed(seq, &message)) {
+                    if message.is_some_and(|message| readings.is_needed(&message, Timestamp::now())) {
                         gaps.insert((*node).to_owned());
                     } else {
                         unneeded.insert(seq);

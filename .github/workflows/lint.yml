@@ -23,7 +23,7 @@ jobs:
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install
       - uses: Swatinem/rust-cache@v2
-      - run: make lint doc deny
+      - run: make lint doc book deny
 
   platforms:
     name: morpheus for ${{ matrix.target }}

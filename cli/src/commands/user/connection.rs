@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_nats::ConnectOptions;
+use backon::{ConstantBuilder, Retryable as _};
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
@@ -28,6 +29,9 @@ use crate::machines::discovery::LocatedForest;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the TLS handshake and the login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// How a failed login is repeated.
+const LOGIN_RETRY_POLICY: ConstantBuilder =
+    ConstantBuilder::new().with_delay(Duration::from_millis(500)).with_max_times(2);
 
 /// The URLs and files with which a user connects.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -174,6 +178,16 @@ impl TestLogin {
     async fn log_in(&self, url: &str, tls: &ClientConfig) -> Result<(), LoginFailure> {
         // async-nats reports an untrusted certificate as an I/O error too, so a plain connection tells the two apart.
         connect_tcp(url).await?;
+
+        // The server may just be reloading its configuration, which ends every login that is under way
+        // (`findings/nats-server-rejects-a-login-that-a-reload-interrupts.sh`).
+        (|| self.log_in_once(url, tls))
+            .retry(LOGIN_RETRY_POLICY)
+            .when(|failure| matches!(failure, LoginFailure::Rejected(_)))
+            .await
+    }
+
+    async fn log_in_once(&self, url: &str, tls: &ClientConfig) -> Result<(), LoginFailure> {
         let options = match self {
             Self::Seed(seed) => ConnectOptions::with_nkey(seed.expose().to_owned()),
             Self::Password(user, password) => {
@@ -185,6 +199,7 @@ impl TestLogin {
             .connection_timeout(LOGIN_TIMEOUT)
             .require_tls(true)
             .tls_client_config(tls.clone());
+
         match timeout(LOGIN_TIMEOUT, options.connect(url)).await {
             Ok(result) => result.map(drop).map_err(LoginFailure::Rejected),
             Err(elapsed) => Err(LoginFailure::Unreachable(elapsed.into())),

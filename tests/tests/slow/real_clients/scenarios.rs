@@ -129,11 +129,12 @@ fn start_publishers(app: &PrintedLogin) -> [RunningClient; 3] {
     publishers
 }
 
-/// Forwards `port` of the address `public` to `private` until the tests end, as 1:1 NAT does.
-fn forward(public: &str, private: SocketAddr, port: u16) {
+/// Forwards `port` of the address `public` to `private` until the tests end, as 1:1 NAT does. The first
+/// `closed_count` connections are closed instead.
+fn forward(public: &str, private: SocketAddr, port: u16, closed_count: usize) {
     let listener = TcpListener::bind((public, port)).unwrap();
     thread::spawn(move || {
-        for client in listener.incoming().flatten() {
+        for client in listener.incoming().flatten().skip(closed_count) {
             let Ok(server) = TcpStream::connect((private.ip(), port)) else { continue };
             let upstream = (client.try_clone().unwrap(), server.try_clone().unwrap());
             for (mut from, mut to) in [upstream, (server, client)] {
@@ -281,11 +282,12 @@ fn clients_connect_through_nat_with_the_certificate_of_the_forest_and_then_with_
     assert_eq!((code, &unreachable["details"]["tested_servers"]), (Some(1), &json!([])), "{unreachable}");
     cli.run_ok(&["user", "add", "grove", "app", "--no-test"]);
     let private = cli.addresses("grove", 4222)[0];
-    forward(&public, private, 4224);
+    // The first connection only tests the port. The second is a login, which ends as it would in a reload.
+    forward(&public, private, 4224, 2);
     let warnings = cli.run_ok(&["user", "add", "grove", "app"])["details"]["warnings"].to_string();
     assert!(warnings.contains(":8883"), "{warnings}");
     for port in [7422, 8443, 8883] {
-        forward(&public, private, port);
+        forward(&public, private, port, 0);
     }
     let assert_clients_connect = || {
         let app = PrintedLogin::of(&cli, "app");

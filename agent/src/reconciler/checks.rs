@@ -140,6 +140,7 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         let nimsforest = &inputs.observed.nimsforest;
         first_by_severity([
             inputs.observed.panic.clone(),
+            nimsforest.relay.interrupted_work_fault(inputs.now),
             log_flood_fault(status),
             nimsforest.runs.unrecognized_version_fault(),
             log_warning,
@@ -181,9 +182,12 @@ fn stopped_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 }
 
 /// Returns the first of `faults` that is not advisory, or else the first advisory one. Commands do not wait for an
-/// advisory warning, so it must not hide another problem. Nor may it hide a lost write, which is reported only briefly.
+/// advisory warning, so it must not hide another problem. Nor may it hide lost work, which is reported only briefly.
 fn first_by_severity(faults: impl IntoIterator<Item = Option<Fault>>) -> Option<Fault> {
-    let rank = |fault: &Fault| (fault.reason.is_advisory(), fault.reason != Reason::NimsforestWriteLost);
+    let rank = |fault: &Fault| {
+        let is_loss = matches!(fault.reason, Reason::NimsforestWriteLost | Reason::NimsforestWorkLost);
+        (fault.reason.is_advisory(), !is_loss)
+    };
     faults.into_iter().flatten().min_by_key(rank)
 }
 

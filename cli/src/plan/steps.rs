@@ -1,5 +1,6 @@
 //! Turns a plan into the flat list that the executor runs: its operations, and what precedes and follows them.
 
+use forest_basics::binary::EngineKind;
 use forest_core::signed_document::{ClosedPorts, ForestDocument};
 use forest_core::spec::AuthorizedKey;
 
@@ -61,6 +62,9 @@ impl Plan {
         });
         let changes_settings = has(&|operation| matches!(operation, Operation::ApplySettings(_)));
         let is_repair = self.operations.contains(&Operation::AwaitRecovery);
+        // Only a node's warning shows that a stop has interrupted NimsForest's work.
+        let may_interrupt_nimsforest = self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
+            && (starts_nimsforest || has(&|operation| matches!(operation, Operation::Roll(_))));
 
         let final_steps = [
             (self.summary.has_any(&[ChangeAction::Cancel]), ExecutionStep::PublishAddresses),
@@ -71,7 +75,7 @@ impl Plan {
             (!stops && !restores, ExecutionStep::CompareStreams),
             (moves_leaders, ExecutionStep::EvenOutLeaders { keep_consumer_leaders: !has(&adds_nodes) }),
             (moves_leaders || changes_nodes || is_repair, ExecutionStep::Settle),
-            (is_repair, ExecutionStep::PrintRemainingWarnings),
+            (is_repair || may_interrupt_nimsforest, ExecutionStep::PrintRemainingWarnings),
             (changes_nodes || changes_settings || restores, ExecutionStep::RefreshClientContexts),
         ];
 

@@ -478,6 +478,10 @@ reasons! {
     NimsforestWriteLost = "nimsforest_write_lost",
         "find the event in the engine's log, and send it again if SOIL lacks its result; the warning ends a minute after \
          the last such write";
+    /// NimsForest was still working when a planned stop had waited for a minute. It queues its work in memory, so tasks may be missing.
+    NimsforestWorkLost = "nimsforest_work_lost",
+        "send the events of the minutes before the stop again if SOIL lacks their results, and reduce NimsForest's input \
+         before the next stop; the warning ends after ten minutes";
     /// NimsForest cannot decode a message in one of its streams, and receives it again without end.
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
         "find the message with `nats stream view RIVER` (or HUMUS) and delete it with `nats stream rmm STREAM \

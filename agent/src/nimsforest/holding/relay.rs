@@ -114,6 +114,11 @@ pub async fn run_relay(
                 tracing::warn!("{message}");
                 // Sending fails only while the agent shuts down.
                 let _ = events.send(message);
+
+                // Without responses from its streams, nothing shows that NimsForest had any work.
+                if matches!(err, NimsforestDrainError::StillWorking(_)) {
+                    relay.handle.record_interrupted_work(Instant::now());
+                }
             }
             relay.handle.complete_drain(pid);
         } else if let Some(target) = relay.release_target() {

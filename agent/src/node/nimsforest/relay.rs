@@ -3,6 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
 use tokio::sync::watch;
 
 /// Maximum time that a planned stop waits for NimsForest to become idle. Together with the supervisor's grace period,
@@ -10,6 +12,9 @@ use tokio::sync::watch;
 pub const NIMSFOREST_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Further time in which the task that drains NimsForest reports that it has reached that limit.
 const DRAIN_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which the node warns about a stop that has interrupted NimsForest's work. It outlasts the five minutes for
+/// which notifications are held back during a change.
+const INTERRUPTED_WORK_WARNING_DURATION: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Default)]
 struct HeldMessageRelayState {
@@ -17,6 +22,8 @@ struct HeldMessageRelayState {
     drain_requested: Option<u32>,
     /// Pid of the last NimsForest process whose drain has ended.
     drained: Option<u32>,
+    /// When the last drain ended that left NimsForest still working.
+    work_interrupted_at: Option<Instant>,
     oldest_held_at: Option<Instant>,
     has_seen_stream: bool,
 }
@@ -75,6 +82,25 @@ impl HeldMessageRelayHandle {
         self.0.send_modify(|state| state.drained = Some(pid));
     }
 
+    /// Records that a drain has reached [`NIMSFOREST_DRAIN_TIMEOUT`] at `now`, while NimsForest was still working.
+    pub fn record_interrupted_work(&self, now: Instant) {
+        self.0.send_modify(|state| state.work_interrupted_at = Some(now));
+    }
+
+    /// Returns a warning if [`Self::record_interrupted_work`] was called in the ten minutes before `now`.
+    pub fn interrupted_work_fault(&self, now: Instant) -> Option<Fault> {
+        let interrupted_at = self.0.borrow().work_interrupted_at?;
+        if now >= interrupted_at + INTERRUPTED_WORK_WARNING_DURATION {
+            return None;
+        }
+
+        let message = format!(
+            "NimsForest was still working when a stop had waited for {} s, so queued tasks may be lost",
+            NIMSFOREST_DRAIN_TIMEOUT.as_secs()
+        );
+        Some(Fault::new(Reason::NimsforestWorkLost, message))
+    }
+
     /// Returns when the oldest held message was stored, or `None` if there is none or the stream cannot be read.
     pub fn oldest_held_at(&self) -> Option<Instant> {
         self.0.borrow().oldest_held_at
@@ -112,5 +138,18 @@ mod tests {
         tokio::time::timeout(2 * NIMSFOREST_DRAIN_TIMEOUT, relay.drain(7)).await.unwrap();
 
         assert_eq!(relay.pending_drain(), None);
+    }
+
+    #[test]
+    fn warning_about_interrupted_work_ends_after_ten_minutes() {
+        let relay = HeldMessageRelayHandle::default();
+        let start = Instant::now();
+        let warns_after =
+            |minutes| relay.interrupted_work_fault(start + Duration::from_mins(minutes)).is_some();
+        assert!(!warns_after(0));
+
+        relay.record_interrupted_work(start);
+
+        assert_eq!([0, 9, 10].map(warns_after), [true, true, false]);
     }
 }

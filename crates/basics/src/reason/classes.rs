@@ -66,6 +66,7 @@ impl Reason {
                 | Self::AgentPanicked
                 // The loss is in the past, and neither waiting nor a rollback would undo it.
                 | Self::NimsforestWriteLost
+                | Self::NimsforestWorkLost
         )
     }
 

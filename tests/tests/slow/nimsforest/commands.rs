@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
 
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::netns::SimulatedHostsBridgeNetwork;
@@ -12,6 +13,7 @@ use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::{executables, nats, nimsforest};
 use serde_json::Value;
 
+use super::payments::keep_busy_during;
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::ssh::{
     dir_entry_names, machines_with_share, morpheus_command, read_registry, run_morpheus,
@@ -158,6 +160,11 @@ fn local_nimsforest_forest_keeps_its_standby_server_and_restarts_only_for_a_new_
             fs::read(format!("/proc/{}/exe", engine_pid())).unwrap()
                 == fs::read(dir.join("forest-2")).unwrap()
         );
+
+        let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+        let mut command = cli.raw_command(&["node", "restart", "grove", "--yes", "--timeout", "5m"]);
+        let restart = keep_busy_during(&client, || run_command(&mut command)).assert_exit_code(0);
+        assert!(restart.stderr.contains("nimsforest_work_lost"), "{restart:?}");
         run("teardown grove").assert_exit_code(0);
     });
 }

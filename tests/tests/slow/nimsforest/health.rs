@@ -34,7 +34,7 @@ fn start_configured_node(forest: &mut NimsforestFixture) {
 
 /// Waits until `engine:process` warns with `reason` and a message that contains `text`.
 #[track_caller]
-fn wait_for_warning(node: &Node, reason: &str, text: &str) {
+pub(super) fn wait_for_warning(node: &Node, reason: &str, text: &str) {
     wait_for_value(
         &format!("the check warns with {reason} about {text}"),
         || node.check("engine:process"),

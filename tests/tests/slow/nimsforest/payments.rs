@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use forest_tests::client::publish_with_retry;
+use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
 use forest_tests::nimsforest::{
     NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions, payment_message,
 };
@@ -16,7 +16,7 @@ use super::failover::{
     HOSTS, is_input_paused, kill_and_wait_for_restart, run_ok, three_node_forest, wait_for_active_host,
     wait_until_leading, wait_until_replicated,
 };
-use super::health::reload;
+use super::health::{reload, wait_for_warning};
 
 const BACKLOG_SIZE: usize = 200;
 /// Number of payments that NimsForest needs more than a moment to turn into tasks.
@@ -152,20 +152,32 @@ fn restart_command_and_agent_stop_wait_until_nimsforest_has_finished_a_burst(for
 fn planned_stop_of_a_nimsforest_that_never_becomes_idle_reports_the_limit(forest: &NimsforestFixture) {
     let reports = || forest.get_json(1, 8223, "/events").to_string().matches("limit of 60 s").count();
     let earlier_reports = reports();
-    let client = forest.client(1);
+
+    keep_busy_during(&forest.client(1), || restart(forest, 1));
+
+    assert!(reports() > earlier_reports);
+    wait_for_warning(&forest.nodes[0], "nimsforest_work_lost", "still working");
+}
+
+/// Writes to `HUMUS` until `action` has returned, so that NimsForest never seems idle.
+pub(super) fn keep_busy_during<T: Send>(
+    client: &BlockingJetStreamTestClient,
+    action: impl FnOnce() -> T + Send,
+) -> T {
     // NimsForest must be able to decode the message, or it would receive it again without end.
     let compost = json!({"entity": "busy", "action": "create", "data": {}, "nim": "test"}).to_string();
+
     std::thread::scope(|scope| {
-        let restarting = scope.spawn(|| restart(forest, 1));
-        while !restarting.is_finished() {
+        let running = scope.spawn(action);
+        while !running.is_finished() {
             // Publishing may fail while the server restarts.
             let _ = client.run(async |jetstream| {
                 jetstream.publish("humus.test.create", compost.clone().into()).await.ok()?.await.ok()
             });
             sleep_poll_interval();
         }
-    });
-    assert!(reports() > earlier_reports);
+        running.join().unwrap()
+    })
 }
 
 #[test]

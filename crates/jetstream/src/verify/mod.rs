@@ -47,6 +47,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const COUNT_CONFIRMATION_DELAY: Duration = Duration::from_secs(3);
 /// Time between the first two inventories, in which consumers that keep up finish their messages.
 const SECOND_INVENTORY_DELAY: Duration = Duration::from_secs(1);
+/// Time for which a failed listing of the streams is repeated. The list of a thousand streams can be late just after a
+/// node has returned, which is when `morpheus node repair` compares replicas.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(20);
+const LISTING_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive attempts to read the replicas that may fail without comparing a single message.
 const MAX_FRUITLESS_ATTEMPTS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -102,7 +106,7 @@ pub async fn verify_streams(
     options: VerificationOptions<'_>,
     progress: fn(&str),
 ) -> Result<VerificationReport, Fault> {
-    let inventory = observer.inventory().await;
+    let inventory = wait_for_listing(observer.as_ref()).await;
     let inventory = inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
     let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
     let listing_error = if is_listed { None } else { inventory.listing_error.clone() };
@@ -132,6 +136,17 @@ pub async fn verify_streams(
         streams.push(verifier.verify_and_repair(name, options).await);
     }
     Ok(VerificationReport { listing_error, streams })
+}
+
+/// Returns the first inventory in which the streams are listed, or the last one after [`LISTING_TIMEOUT`].
+async fn wait_for_listing(observer: &dyn ClusterObserver) -> NatsResult<Arc<StreamInventory>> {
+    let poller = Poller::new(LISTING_TIMEOUT, LISTING_RETRY_INTERVAL);
+    loop {
+        let inventory = observer.inventory().await?;
+        if inventory.completeness != InventoryCompleteness::Unknown || !poller.pause().await {
+            return Ok(inventory);
+        }
+    }
 }
 
 fn has_damage(replicas: &[ReplicaVerification]) -> bool {
@@ -523,5 +538,39 @@ impl StreamVerifier {
 
     async fn record_failed_replicas(&self, name: &str, nodes: &BTreeSet<&str>) -> NatsResult<()> {
         self.nats.update_stream(name, |config| set_failed_replicas(&mut config.metadata, nodes)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::BoxFuture;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    /// A forest whose meta leader lists the streams from this time on.
+    #[derive(Debug)]
+    struct LateListing(Instant);
+
+    impl ClusterObserver for LateListing {
+        fn inventory(&self) -> BoxFuture<'_, NatsResult<Arc<StreamInventory>>> {
+            let mut inventory = StreamInventory::default();
+            if Instant::now() >= self.0 {
+                inventory.completeness = InventoryCompleteness::Complete;
+            }
+            Box::pin(async { Ok(Arc::new(inventory)) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_listing_is_repeated_for_a_limited_time() {
+        for (delay, expected) in [
+            (LISTING_TIMEOUT / 2, InventoryCompleteness::Complete),
+            (LISTING_TIMEOUT * 2, InventoryCompleteness::Unknown),
+        ] {
+            let inventory = wait_for_listing(&LateListing(Instant::now() + delay)).await.unwrap();
+
+            assert_eq!(inventory.completeness, expected);
+        }
     }
 }

@@ -48,6 +48,8 @@ impl StreamRecord {
             durable_name: Some(CONSUMER.to_owned()),
             filter_subject: format!("{name}.work"),
             ack_wait: STEP_TIMEOUT,
+            // A message waits from one run of the probe to the next, however long a step takes.
+            metadata: [("forest.stuck_after".to_owned(), "never".to_owned())].into(),
             ..<_>::default()
         };
         retry("create the probe's consumer", || stream.create_consumer(consumer.clone())).await;

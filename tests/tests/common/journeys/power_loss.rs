@@ -27,12 +27,23 @@ const ORDERS: &str = "ORDERS";
 
 pub(super) fn nimsforest_skips_no_task(journey: &mut Journey) {
     let (nodes, deliveries) = lose_tasks(journey);
-    let report = journey.forest.repair(&nodes);
+    let forest = &mut journey.forest;
+
+    // Machines start their agents as they boot. A repair that came before NimsForest's start would plan the correction too.
+    if matches!(forest.hosts, JourneyHosts::Ssh(_)) {
+        nodes.iter().for_each(|node| forest.power_on(node));
+        let read_reports = || nodes.iter().map(|node| forest.health(node)).collect::<Vec<_>>();
+        wait_for_value("NimsForest is operational", read_reports, |reports| {
+            reports.iter().any(|report| report["role"] == "active" && report["status"] != "fail")
+        });
+    }
+
+    let report = forest.repair(&[]);
     assert!(
         planned_subjects(&report, "change").is_empty(),
-        "the agent has left the correction to the repair"
+        "the agent has left the correction to the repair: {report:#}"
     );
-    assert_only_new_tasks_are_delivered(&journey.forest, deliveries);
+    assert_only_new_tasks_are_delivered(forest, deliveries);
 }
 
 pub(super) fn killed_agent_finishes_advancing(journey: &mut Journey) {

@@ -53,6 +53,12 @@ pub const UNLIMITED_CONSUMERS: &str =
 /// These values kept it in all four, and at 50 Mbit/s, but not at 20 Mbit/s. A reload applies them to open routes.
 const ROUTE_PING_OPTIONS: [(&str, &str); 2] = [("ping_interval", "\"3s\""), ("ping_max", "5")];
 
+/// The default of `jetstream.max_outstanding_catchup`: the bytes that a leader sends to new replicas before it waits for them.
+///
+/// Requests to the receiving server wait behind those bytes. With the server's own default of 64 MiB, a server that read
+/// 6 MB/s gave no timely response during the whole copy, and seemed to have failed.
+const MAX_OUTSTANDING_CATCHUP_BYTES: u64 = 4 << 20;
+
 /// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct NatsServerConfigInputs<'a> {
@@ -207,6 +213,9 @@ impl NatsServerConfigInputs<'_> {
                     StoreOptionsSource::IncludeFile => {
                         block.line(&format!("include {}", quote(STORE_OPTIONS_FILE_NAME.as_bytes())));
                     }
+                }
+                if block.operator_options.get("jetstream.max_outstanding_catchup").is_none() {
+                    block.value("max_outstanding_catchup", &MAX_OUTSTANDING_CATCHUP_BYTES.to_string());
                 }
                 block.block("limits", operator::add_jetstream_limits);
                 // NimsForest has no server tags, so `unique_tag` would make stream placement fail in its cluster.

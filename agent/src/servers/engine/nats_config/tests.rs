@@ -66,6 +66,7 @@ fn rendered_nats_server_config_matches_the_expected_text() {
     jetstream {
       store_dir: "/var/lib/nimsforest/jetstream"
       include "store-options.conf"
+      max_outstanding_catchup: 4194304
       limits {
         default_max_consumers: -1, max_ha_assets: $default_max_consumers, max_ha_assets: 0
       }
@@ -118,6 +119,20 @@ fn operator_overrides_each_ping_option_of_the_routes_separately() {
         let lines: Vec<_> = cluster.lines().map(str::trim).filter(|line| line.contains("ping_")).collect();
         assert_eq!(lines, ["ping_max: 5", r#""ping_interval": "20s""#]);
     }
+}
+
+#[test]
+fn operator_overrides_the_window_for_copying_replicas() {
+    let spec = "{ name: grove, server: { jetstream: { max_outstanding_catchup: 64MB } } }";
+    let spec = ForestSpec::parse(spec).unwrap();
+    let mut node = NodeServerOptions::default();
+    node.options = ResolvedServerOptions::new(&spec.server, &std::collections::BTreeMap::new()).unwrap();
+
+    let text = render_with(Path::new("/x"), engine_role(), &[], &node);
+
+    let options = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
+    let windows: Vec<_> = options.filter(|line| line.contains("max_outstanding_catchup")).collect();
+    assert_eq!(windows, [r#""max_outstanding_catchup": 67108864"#]);
 }
 
 /// Returns a user with a generated key, whose section of the spec is `yaml`.

@@ -51,6 +51,9 @@ pub struct NodeLeaveReconcileStep {
     client: Arc<Mutex<CachedNatsClient>>,
     remover: PeerRemover,
     evacuator: Arc<Mutex<StreamEvacuator>>,
+    /// What the evacuation was waiting for after its last run, such as a copy and the share of it that is done. A check
+    /// reports that in `/health`. It cannot ask `evacuator`, which is locked during a run.
+    evacuation_status: Arc<std::sync::Mutex<Option<String>>>,
     /// The time since which too few meta group voters would remain if this node left.
     quorum_short_since: Arc<std::sync::Mutex<Option<Instant>>>,
 }
@@ -85,6 +88,7 @@ impl NodeLeaveReconcileStep {
             client: Arc::default(),
             remover: PeerRemover::default(),
             evacuator: Arc::new(Mutex::new(StreamEvacuator::new(streams))),
+            evacuation_status: Arc::default(),
             quorum_short_since: Arc::default(),
         }
     }
@@ -177,7 +181,10 @@ impl NodeLeaveReconcileStep {
                 Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, message)))
             }
             NodeLeaveAction::Begin => pending("this node was asked to leave the forest"),
-            NodeLeaveAction::Evacuate => pending("evacuating this node's streams to other nodes"),
+            NodeLeaveAction::Evacuate => {
+                let status = self.evacuation_status.lock().unwrap_or_else(PoisonError::into_inner);
+                pending(status.as_deref().unwrap_or("evacuating this node's streams to other nodes"))
+            }
             NodeLeaveAction::RecordStopped => pending("the engine of the leaving node has stopped"),
             NodeLeaveAction::PeerRemove(name) => {
                 pending(&format!("peer-remove of {name} from the meta group is pending"))
@@ -206,8 +213,13 @@ impl NodeLeaveReconcileStep {
         self.update_cluster_record(share, move |file| file.advance_leave(&node, stage)).await
     }
 
+    fn set_evacuation_status(&self, status: Option<String>) {
+        *self.evacuation_status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+    }
+
     async fn begin(&self, share: &ObservedShare) -> Result<String, Fault> {
         self.evacuator.lock().await.reset();
+        self.set_evacuation_status(None);
 
         let node = self.settings.node.clone();
         let was_written =
@@ -266,7 +278,10 @@ impl NodeLeaveReconcileStep {
             evacuator.run(&self.settings, observed, &self.request_file, &mut request, &remaining).await?;
 
         let summary = match progress {
-            StreamEvacuationProgress::Pending(cause) => return Ok(cause),
+            StreamEvacuationProgress::Pending(cause) => {
+                self.set_evacuation_status(Some(cause.clone()));
+                return Ok(cause);
+            }
             StreamEvacuationProgress::Failed { message, lost } if !request.force => {
                 self.update_cluster_record(&observed.share, move |file| file.cancel_leave(&node)).await?;
                 request.state = NodeLeaveStatus::Refused;

@@ -50,6 +50,17 @@ fn repair_and_restart_outlast_their_timeout_while_a_store_is_loaded() {
     assert_orders_flow(&client);
 }
 
+#[test]
+#[ignore = "slow: make test-slow"]
+fn replacement_of_a_running_node_shows_the_progress_of_a_slow_copy() {
+    let cli = LocalForestCliFixture::new();
+    let client = plant_with_orders(&cli, stream::StorageType::Memory);
+
+    run_slowly(&cli, &["node", "replace", "grove", "grove-node-3"], "grove-node-4", "% copied");
+
+    assert_orders_flow(&client);
+}
+
 fn plant_with_orders(
     cli: &LocalForestCliFixture,
     storage: stream::StorageType,
@@ -85,26 +96,30 @@ fn assert_orders_flow(client: &BlockingJetStreamTestClient) {
 fn repair_and_restart_slowly(cli: &LocalForestCliFixture, progress: &str) {
     kill_matching(cli, SLOW_NODE);
 
-    for args in [&["node", "repair", "grove"][..], &["node", "restart", "grove", SLOW_NODE]] {
-        let previous_engine = find_slow_engine(cli);
-        let mut command = RunningCommand::new(cli.raw_command(args).args(["--yes", "--timeout", TIMEOUT]));
-        while command.try_wait().is_none() {
-            match find_slow_engine(cli) {
-                Some(pid) if Some(pid) != previous_engine => throttle_reads(pid, &mut command),
-                _ => sleep_before_fault(Duration::from_millis(5)),
-            }
-        }
-
-        let output = command.wait_with_output();
-        let printed = String::from_utf8_lossy(&output.stderr);
-        println!("{printed}");
-        assert!(output.status.success() && printed.contains(progress), "{args:?}: {output:?}");
-    }
+    run_slowly(cli, &["node", "repair", "grove"], SLOW_NODE, progress);
+    run_slowly(cli, &["node", "restart", "grove", SLOW_NODE], SLOW_NODE, progress);
 }
 
-fn find_slow_engine(cli: &LocalForestCliFixture) -> Option<u32> {
+/// Asserts that a command succeeds and shows `progress`, although each engine that it starts on `slow_node` is slow.
+fn run_slowly(cli: &LocalForestCliFixture, args: &[&str], slow_node: &str, progress: &str) {
+    let previous_engine = find_engine(cli, slow_node);
+    let mut command = RunningCommand::new(cli.raw_command(args).args(["--yes", "--timeout", TIMEOUT]));
+    while command.try_wait().is_none() {
+        match find_engine(cli, slow_node) {
+            Some(pid) if Some(pid) != previous_engine => throttle_reads(pid, &mut command),
+            _ => sleep_before_fault(Duration::from_millis(5)),
+        }
+    }
+
+    let output = command.wait_with_output();
+    let printed = String::from_utf8_lossy(&output.stderr);
+    println!("{printed}");
+    assert!(output.status.success() && printed.contains(progress), "{args:?}: {output:?}");
+}
+
+fn find_engine(cli: &LocalForestCliFixture, node: &str) -> Option<u32> {
     let is_engine =
-        |line: &str| line.contains(SLOW_NODE) && line.split(' ').any(|arg| arg.ends_with("nats-server.conf"));
+        |line: &str| line.contains(node) && line.split(' ').any(|arg| arg.ends_with("nats-server.conf"));
     cli.processes().into_iter().find(|(_, line)| is_engine(line)).map(|(pid, _)| pid)
 }
 

@@ -16,6 +16,15 @@ pub fn built_binary(name: &str) -> PathBuf {
     {
         return PathBuf::from(dir).join(name);
     }
+    development_binary(name)
+}
+
+/// Returns the path of a binary from the same build as the caller, even if `FOREST_TEST_PROGRAMS` is set.
+///
+/// # Panics
+/// Panics if the binary has not been built.
+#[must_use]
+pub fn development_binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("failed to get the test binary's path");
     let dir = test.ancestors().find(|dir| dir.join(name).is_file());
     dir.unwrap_or_else(|| {

@@ -1,18 +1,26 @@
 //! `morpheus plant ssh` turns existing machines into nodes through a real sshd, and teardown releases them.
 
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::executables::development_binary;
+use forest_tests::nats;
 use forest_tests::wait::wait_for_value;
 use serde_json::json;
 
 use crate::common::ssh::{
-    assert_uninstalled, machines_with_share, read_registry, retry_until_success, run_morpheus, run_plant,
+    assert_uninstalled, machines_with_share, morpheus_command, read_registry, retry_until_success,
+    run_morpheus, run_plant,
 };
 
 #[test]
 #[ignore = "slow: make test-slow"]
 fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh() {
     let mut machines = machines_with_share(4);
-    let plan = run_plant(&machines, "plant ssh root@m1 --name grove --dry-run").assert_exit_code(0);
+    let mut dry_run = morpheus_command(&machines, "plant ssh root@m1 --name grove --dry-run");
+    dry_run.arg("--agent-binary").arg(development_binary("forest-agent"));
+    dry_run.arg("--engine-binary").arg(nats::oldest_supported());
+    let plan = run_command(&mut dry_run).assert_exit_code(0);
     assert!(plan.stderr.contains("is an unoptimized build"), "{plan:?}");
+
     let planted = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")
         .assert_exit_code(0)
         .json();

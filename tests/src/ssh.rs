@@ -73,7 +73,7 @@ esac
 "#;
 
 const FAKE_JOURNALCTL: &str = r#"#!/bin/sh
-exec sed 's/["\]/\&/g; s/[[:cntrl:]]/ /g; s/.*/{"MESSAGE":"&"}/' /run/journal
+exec sed 's/["\]/\\&/g; s/[[:cntrl:]]/ /g; s/.*/{"MESSAGE":"&"}/' /run/journal
 "#;
 
 /// A set of simulated machines, numbered from 1, and the operator's host, which reaches them as `m1`, `m2` and so on.

@@ -36,6 +36,7 @@ use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
 use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
+use super::transfer_pacing::StreamTransferPacer;
 use super::watchdog::{run_watchdog, wait_for};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
@@ -80,6 +81,7 @@ struct NimsforestFailoverController {
     /// Nodes that must become meta leader once, so that they snapshot the meta group's state. See
     /// [`LeaderLease::requested_meta_leader`].
     pending_leaders: PendingMetaLeaderTransfers,
+    transfer_pacer: StreamTransferPacer,
     monitor: Option<MonitoringClient>,
     /// Time since which a planned stop of NimsForest has been waiting for meta leadership to move away.
     leader_transfer_since: Option<Duration>,
@@ -165,6 +167,7 @@ pub async fn run_failover_controller(
         down_nodes: DownNodeDetector::default(),
         last_promote_request: None,
         pending_leaders: PendingMetaLeaderTransfers::default(),
+        transfer_pacer: StreamTransferPacer::default(),
         monitor: MonitoringClient::new(CONNECT_TIMEOUT).ok(),
         leader_transfer_since: None,
         witness_awaited_since: None,
@@ -562,6 +565,7 @@ impl NimsforestFailoverController {
         }
         let action = self.defer_unprepared_stop(action, nodes, pid);
         let action = self.defer_start_for_witness(action, observed.share.cluster_record());
+        let action = self.transfer_pacer.defer_repeated_transfer(action, SystemClock.boottime());
 
         let role = role_for_action(&action, process, &lease_state, previous_role, pid);
         let is_operational = observed.nimsforest.runs.startup().is_some_and(|startup| startup.operational);
@@ -707,7 +711,9 @@ impl NimsforestFailoverController {
                 nats.transfer_leadership(HUMUS, Some(DECOMPOSER), target).await
             }
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(stream), target) => {
-                nats.transfer_leadership(stream, None, target).await
+                nats.transfer_leadership(stream, None, target).await?;
+                self.transfer_pacer.note_step_down(stream);
+                Ok(())
             }
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, target) => {
                 let Some(key) = observed.share.node_key() else {

@@ -2,12 +2,12 @@
 
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, engine_log};
 use forest_tests::process;
-use forest_tests::wait::wait_until;
+use forest_tests::wait::{round_count, wait_until};
 use rustix::process::Signal;
 
 use super::failover::{
-    HOSTS, kill_and_wait_for_restart, wait_for_active_host, wait_for_meta_leadership_after_scale_up,
-    wait_for_more_acks, wait_until_replicated,
+    HOSTS, kill_and_wait_for_restart, other_hosts, wait_for_active_host,
+    wait_for_meta_leadership_after_scale_up, wait_for_more_acks, wait_until_replicated,
 };
 
 #[test]
@@ -15,6 +15,10 @@ use super::failover::{
 fn killed_nimsforest_restarts_in_a_forest_that_has_just_grown() {
     let mut forest = NimsforestFixture::new(HOSTS.len());
     nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages(&mut forest);
+    // A round reaches the case only if the agent is ready before the first request for a copy.
+    for _ in 0..round_count(4, 20) {
+        nimsforest_starts_on_the_node_from_which_both_others_must_copy_a_stream(&mut forest);
+    }
     first_start_succeeds_although_its_routes_come_up_after_its_first_request(&forest);
 }
 
@@ -37,6 +41,34 @@ fn nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages(fore
     kill_and_wait_for_restart(forest, first);
     wait_for_more_acks(&publisher);
     forest.assert_only_payments_in_flight_lost(first, &publisher.stop());
+}
+
+/// The lease holder gives its leaderships away before a start, but only its replica can win an election here. The other
+/// two get their copies only by chance if it steps down as soon as it is elected.
+fn nimsforest_starts_on_the_node_from_which_both_others_must_copy_a_stream(forest: &mut NimsforestFixture) {
+    let holder = wait_for_active_host(forest, &HOSTS);
+    wait_until_replicated(forest, holder);
+
+    // A server that stops replaces its Raft log with a snapshot, so only a leader can supply the deleted messages. The
+    // holder stops last, which leaves it no successor.
+    for n in other_hosts(holder) {
+        let node = &mut forest.nodes[n - 1];
+        assert_eq!(node.stop(), Some(0));
+        std::fs::remove_dir_all(node.path("jetstream/jetstream/$G/streams/KV_SOIL/msgs")).unwrap();
+    }
+    assert_eq!(forest.nodes[holder - 1].stop(), Some(0));
+
+    for node in &mut forest.nodes {
+        node.start();
+    }
+    let transfers = || forest.nodes[holder - 1].log().matches(r#"TransferLeader(Stream("KV_SOIL")"#).count();
+    let earlier_transfers = transfers();
+    let active = wait_for_active_host(forest, &HOSTS);
+
+    let attempts = transfers() - earlier_transfers;
+    assert!(attempts <= 3, "the leader of KV_SOIL was asked to step down {attempts} times");
+    let payments = NimsforestLoadPublisher::publish_backlog(&forest.network, active, 20, true);
+    forest.assert_no_messages_lost(active, &payments);
 }
 
 fn first_start_succeeds_although_its_routes_come_up_after_its_first_request(forest: &NimsforestFixture) {

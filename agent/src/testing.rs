@@ -21,6 +21,7 @@ pub mod engine {
     pub use crate::servers::engine::store::options::JetStreamStoreOptions;
 }
 pub mod nimsforest {
+    pub use crate::nimsforest::holding::set_backlog_aside;
     pub use crate::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
     pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker, LeaseWrite};
     pub use crate::nimsforest::stream_status::StreamStatus;

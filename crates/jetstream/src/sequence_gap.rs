@@ -29,7 +29,7 @@ use serde_json::{Value, json};
 
 use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use crate::hedge::hedge_request;
 
 /// The metadata key that lists the consumers to resume, separated by spaces, which no name can contain.
@@ -41,6 +41,8 @@ const PAUSE_UNTIL: &str = "2200-01-01T00:00:00Z";
 const LEADER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a failed step is repeated. It covers an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum wait for the response to a purge, which may never come. A slower purge is repeated, which is harmless.
+const PURGE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of fillers in a stream. They count against its limits, as the lost messages did.
 const BATCH_SIZE: usize = 100;
@@ -233,9 +235,15 @@ impl TargetStream<'_> {
 
     async fn purge_fillers(&self) -> NatsResult<()> {
         let subject = filler_subject(self.name);
-        self.nats
-            .jetstream_request(&format!("STREAM.PURGE.{}", self.name), &json!({"filter": subject}))
-            .await?;
+        let purge = format!("$JS.API.STREAM.PURGE.{}", self.name);
+        let filter = json!({"filter": subject}).to_string();
+        // A replica that needed a copy at its start and found no leader never leaves recovery mode (2.12.8 and 2.15.1).
+        // As the leader, it purges without responding, so only the query decides.
+        if let Err(err) = self.nats.request(&purge, filter.into(), PURGE_RESPONSE_TIMEOUT).await
+            && !matches!(err.cause, NatsRequestErrorCause::TimedOut(_))
+        {
+            return Err(err);
+        }
 
         let query = json!({"last_by_subj": subject});
         match self.nats.jetstream_request(&format!("STREAM.MSG.GET.{}", self.name), &query).await {

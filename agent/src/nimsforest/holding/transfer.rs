@@ -9,6 +9,7 @@ use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use forest_basics::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use futures::future::{join_all, try_join_all};
@@ -29,6 +30,8 @@ const MAX_CONCURRENT_READS: usize = 10;
 /// Time that a write may wait for each write ahead of it in its batch. A standby server syncs every message and every
 /// deletion to disk before it handles the next.
 const QUEUED_WRITE_ALLOWANCE: Duration = Duration::from_secs(1);
+/// Interval at which a stream is read while the responses to its deletions are outstanding. They normally come sooner.
+const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The direction in which messages are moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +72,8 @@ impl MessageTransfer {
     pub(super) async fn move_batch(self, nats: &NatsClient, filter: &str, limit: usize) -> NatsResult<usize> {
         let (source, _) = self.streams();
         let batch = read_batch(nats, source, filter, limit).await?;
+        let Some(last) = batch.last() else { return Ok(0) };
+
         // The copies are sent in order on one connection, without waiting for each acknowledgement.
         let writes: Vec<_> = (batch.iter().zip(0_u32..))
             .map(|(message, position)| (message, QUICK_REQUEST_TIMEOUT + QUEUED_WRITE_ALLOWANCE * position))
@@ -76,13 +81,20 @@ impl MessageTransfer {
         let copies: Vec<_> =
             writes.iter().map(|(message, timeout)| self.publish_copy(nats, message, *timeout)).collect();
         try_join_all(copies).await?;
+
         let subject = format!("$JS.API.STREAM.MSG.DELETE.{source}");
         let mut deletions = Vec::new();
         for (message, timeout) in writes {
             let body = json!({"seq": message.seq, "no_erase": true}).to_string();
             deletions.push(nats.request(&subject, body.into(), timeout));
         }
-        try_join_all(deletions).await?;
+
+        // A replica that needed a copy at its start and found no leader never leaves recovery mode (2.12.8 and 2.15.1).
+        // As the leader, it deletes messages without responding.
+        tokio::select! {
+            responses = try_join_all(deletions) => drop(responses?),
+            () = wait_until_deleted(nats, source, filter, last.seq) => {}
+        }
         Ok(batch.len())
     }
 
@@ -155,6 +167,19 @@ impl MessageTransfer {
         let header_bytes = HEADER_BLOCK_BYTES + lines.map(|line| line.len()).sum::<usize>();
         let fits = header_bytes <= MAX_HEADER_BYTES && header_bytes + message.data.len() <= max_payload;
         if fits { headers } else { HeaderMap::new() }
+    }
+}
+
+/// Returns once `stream` has no message that matches `filter` up to the sequence number `last_seq`.
+async fn wait_until_deleted(nats: &NatsClient, stream: &str, filter: &str, last_seq: u64) {
+    let poller = Poller::without_timeout(DELETION_POLL_INTERVAL);
+    loop {
+        poller.pause().await;
+        if let Ok(first) = read_batch(nats, stream, filter, 1).await
+            && first.iter().all(|message| message.seq > last_seq)
+        {
+            return;
+        }
     }
 }
 

@@ -7,14 +7,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use forest_agent::testing::nimsforest::{
-    self, LEASE_STREAM, LeaderLease, LeaderLeaseState, LeaderLeaseStreamClient, LeaderLeaseTracker,
+    self, HELD, LEASE_STREAM, LeaderLease, LeaderLeaseState, LeaderLeaseStreamClient, LeaderLeaseTracker,
     LeaseWrite, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamStatus,
 };
 use forest_basics::wait::Poller;
+use forest_core::streams::sequence_gap::filler_subject;
 use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use forest_jetstream::monitor::check_all_caught_up;
+use forest_jetstream::sequence_gap::close_gap;
 use forest_shared_file::{Clock, SystemClock};
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::nats;
@@ -312,4 +314,84 @@ async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_
     let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
     until("n3 has caught up", async || check_all_caught_up(address.clone()).await.ok()).await;
     assert!(!replica_dir.exists(), "the stale Raft log still exists and would be reused by the new replica");
+}
+
+#[tokio::test]
+#[ignore = "slow: make test-slow"]
+async fn preparations_for_a_start_finish_under_a_leader_that_removes_messages_without_responding() {
+    // It takes more batches than the retries of a single one could move.
+    const BACKLOG: usize = 400;
+
+    let mut cluster = TestCluster::start().await;
+    let api = cluster.client(1).await;
+    let filler = filler_subject("ORDERS");
+    let config = json!({"name": "ORDERS", "subjects": ["orders", filler], "num_replicas": 3});
+    until("ORDERS exists", async || api.jetstream_request("STREAM.CREATE.ORDERS", &config).await.ok()).await;
+    wait_for_streams(&api, "all streams are replicated", |state| {
+        state.streams.iter().all(is_fully_replicated)
+    })
+    .await;
+    for subject in ["orders", &filler].into_iter().chain(["river.payment"; BACKLOG]) {
+        let publish = async || api.request(subject, "".into(), WAIT_TIMEOUT).await.ok();
+        until("the message is stored", publish).await;
+    }
+
+    leave_first_server_in_recovery_mode(&mut cluster, &["ORDERS", RIVER]).await;
+    let api = cluster.client(1).await;
+    for stream in ["ORDERS", RIVER] {
+        until("n1 leads the stream", async || {
+            let _ = api.transfer_leadership(stream, None, "n1").await;
+            (api.stream_info(stream).await.ok()?.cluster?.leader == "n1").then_some(())
+        })
+        .await;
+        let purge =
+            api.jetstream_request(&format!("STREAM.PURGE.{stream}"), &json!({"filter": "none"})).await;
+        assert!(matches!(purge.unwrap_err().cause, NatsRequestErrorCause::TimedOut(_)));
+    }
+
+    close_gap(&api, "ORDERS", &[]).await.unwrap();
+    let moved = nimsforest::set_backlog_aside(&api, "n1", &["river.>".to_owned()]).await.unwrap();
+
+    assert_eq!(moved, BACKLOG);
+    assert_eq!(api.stream_info(RIVER).await.unwrap().state.messages, 0);
+    assert_eq!(api.stream_info(HELD).await.unwrap().state.messages, BACKLOG as u64);
+    api.request("orders", "".into(), WAIT_TIMEOUT).await.unwrap();
+    let orders = api.stream_info("ORDERS").await.unwrap();
+    assert_eq!((orders.state.messages, orders.config.subjects), (2, vec!["orders".to_owned()]));
+}
+
+/// Restarts all servers. n1 and n2 have lost the messages of `streams`, and n3 returns only when n1 has given up its first
+/// attempt to copy them.
+async fn leave_first_server_in_recovery_mode(cluster: &mut TestCluster, streams: &[&str]) {
+    let binary = nats::oldest_supported();
+    let dir = cluster.dir.path();
+    let blocks = |n: usize, stream: &str| dir.join(format!("store{n}/jetstream/$G/streams/{stream}/msgs"));
+    for stream in streams {
+        let has_messages =
+            |n| std::fs::metadata(blocks(n, stream).join("1.blk")).is_ok_and(|block| block.len() > 0);
+        until("every replica has a message", async || (1..=3).all(has_messages).then_some(())).await;
+    }
+
+    for server in &mut cluster.servers {
+        server.signal(Signal::TERM);
+        server.wait_for_exit().await;
+    }
+    for n in [1, 2] {
+        for stream in streams {
+            std::fs::remove_dir_all(blocks(n, stream)).unwrap();
+        }
+        cluster.servers[n - 1] = start_server(&binary, dir, n);
+    }
+
+    let has_logged = |text: &str| std::fs::read_to_string(dir.join("1.log")).unwrap().contains(text);
+    for stream in streams {
+        let failure = format!("catchup aborted, no leader for stream '$G > {stream}'");
+        until("n1 gives up its copy", async || has_logged(&failure).then_some(())).await;
+    }
+
+    cluster.servers[2] = start_server(&binary, dir, 3);
+    for stream in streams {
+        let completion = format!("Catchup for stream '$G > {stream}' complete");
+        until("n1 has its copy", async || has_logged(&completion).then_some(())).await;
+    }
 }

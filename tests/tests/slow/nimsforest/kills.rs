@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use forest_tests::nimsforest::NimsforestFixture;
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use forest_tests::wait::{round_count, sleep_random};
 
 use super::failover::{
@@ -29,8 +29,10 @@ fn kills_of_the_active_process_and_of_its_host_lose_no_messages() {
         nimsforest_fails_over_from_a_dead_node_which_later_returns_as_a_passive_standby(&mut forest);
     }
     let active = wait_for_active_host(&forest, &HOSTS);
-    for publisher in publishers {
-        forest.assert_only_payments_in_flight_lost(active, &publisher.stop());
+
+    // All publishers stop first, or a busy machine could not work off the backlog of the outages in time.
+    for payments in publishers.map(NimsforestLoadPublisher::stop) {
+        forest.assert_only_payments_in_flight_lost(active, &payments);
     }
 }
 

@@ -237,7 +237,7 @@ impl TargetStream<'_> {
         let subject = filler_subject(self.name);
         let purge = format!("$JS.API.STREAM.PURGE.{}", self.name);
         let filter = json!({"filter": subject}).to_string();
-        // A replica that needed a copy at its start and found no leader never leaves recovery mode (2.12.8 and 2.15.1).
+        // A replica that needed a copy at its start and found no leader can stay in recovery mode (2.12.8 and 2.15.1).
         // As the leader, it purges without responding, so only the query decides.
         if let Err(err) = self.nats.request(&purge, filter.into(), PURGE_RESPONSE_TIMEOUT).await
             && !matches!(err.cause, NatsRequestErrorCause::TimedOut(_))

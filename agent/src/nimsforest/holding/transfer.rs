@@ -89,7 +89,7 @@ impl MessageTransfer {
             deletions.push(nats.request(&subject, body.into(), timeout));
         }
 
-        // A replica that needed a copy at its start and found no leader never leaves recovery mode (2.12.8 and 2.15.1).
+        // A replica that needed a copy at its start and found no leader can stay in recovery mode (2.12.8 and 2.15.1).
         // As the leader, it deletes messages without responding.
         tokio::select! {
             responses = try_join_all(deletions) => drop(responses?),

@@ -50,7 +50,7 @@ use crate::reconciler::{
     event_log, systemd,
 };
 use crate::servers::engine::nats_server::supported_version_hook;
-use crate::servers::engine::nimsforest::log_patterns;
+use crate::servers::engine::nimsforest::{log_patterns, logged_work};
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, downgrade_guard, launch_options, staged_config};
 use crate::servers::log_filter::server_log_filter;
@@ -375,7 +375,12 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
     let document = steps::accepted_document(settings);
     redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
-    ChildLogFilter { redactor, classify: log_patterns::classify_line, ..server_log_filter() }
+    ChildLogFilter {
+        redactor,
+        classify: log_patterns::classify_line,
+        track_work: logged_work::track_work,
+        ..server_log_filter()
+    }
 }
 
 /// Restores what a previous run cached from the share: the registry, the cluster secrets and the marker that says that

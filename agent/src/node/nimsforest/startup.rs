@@ -78,7 +78,7 @@ mod tests {
 
     fn run_log(lines: &[&str]) -> RetainedRunLog {
         let lines = lines.iter().map(|&line| RetainedLogLine { raw: line.into(), redacted: line.into() });
-        RetainedRunLog { lines: lines.collect(), covers_start: true }
+        RetainedRunLog { lines: lines.collect(), covers_start: true, ..RetainedRunLog::default() }
     }
 
     fn parse(lines: &[&str]) -> NimsforestStartupState {

@@ -7,6 +7,7 @@
 
 pub mod client_port;
 pub mod log_patterns;
+pub mod logged_work;
 pub mod random_port;
 pub mod standby;
 pub mod stream_names;

@@ -4,6 +4,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_host::supervisor::{ChildLogLineRetentionClass, RetainedLogLine};
 
+use super::logged_work::SONGBIRD_START_PREFIX;
 use crate::servers::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};
 use crate::servers::log_line::has_message;
 
@@ -40,7 +41,7 @@ fn strip_timestamp(line: &str) -> Option<&str> {
 }
 
 /// Returns the message of a log line. Patterns match its start, because the rest can quote what a client has sent.
-fn message_of(line: &str) -> &str {
+pub(super) fn message_of(line: &str) -> &str {
     strip_timestamp(line).unwrap_or(line).trim_start()
 }
 
@@ -85,7 +86,7 @@ pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
     let prefixes = [WARNING_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
     if is_undecodable(message) || is_script_error(message) || is_lost_write(message) {
         ChildLogLineRetentionClass::Recurring
-    } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) {
+    } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) || message.starts_with(SONGBIRD_START_PREFIX) {
         ChildLogLineRetentionClass::Warning
     } else if prefixes.iter().any(|prefix| message.starts_with(prefix))
         || has_message(line, API_ADDRESS_PATTERN)

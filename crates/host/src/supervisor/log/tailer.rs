@@ -66,6 +66,8 @@ impl LogLineDestinations {
         let redacted = redacted.as_ref().map_or(line, String::as_bytes);
         let retained = RetainedLogLine { raw: self.shorten(line), redacted: self.shorten(redacted) };
         self.push_to_tail(retained.redacted.clone());
+        (self.filter.track_work)(&retained.raw, &mut self.run_log);
+
         let routine_kind = (self.filter.routine_kind)(&retained.raw);
         let is_news = routine_kind.is_none_or(|kind| self.routine_lines.admits(kind, Instant::now()));
         match (self.filter.classify)(&retained.raw) {
@@ -193,7 +195,10 @@ impl LogTailer {
     pub(super) fn drain_after_exit(&mut self) -> io::Result<()> {
         let polled = self.poll();
         self.splitter.finish(|line| self.outputs.forward(line));
-        self.outputs.run_log = RetainedRunLog { lines: Vec::new(), covers_start: true };
+
+        let next_run = RetainedRunLog { covers_start: true, ..RetainedRunLog::default() };
+        let ended_run = std::mem::replace(&mut self.outputs.run_log, next_run);
+        self.state.send_modify(|state| state.exit_work = ended_run.work);
         self.outputs.recurring_line = None;
         self.outputs.changed = true;
         self.publish(0)?;

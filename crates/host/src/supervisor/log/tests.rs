@@ -109,7 +109,10 @@ fn first_significant_lines_are_retained_until_the_process_exits() {
     let (mut next_tailer, next_state) = fixture.tailer();
     next_tailer.poll().unwrap();
     for state in [state, next_state] {
-        assert_eq!(state.borrow().run_log, RetainedRunLog { lines: Vec::new(), covers_start: true });
+        assert_eq!(
+            state.borrow().run_log,
+            RetainedRunLog { covers_start: true, ..RetainedRunLog::default() }
+        );
     }
 }
 

@@ -125,9 +125,12 @@ pub enum AgentCliSubcommand {
     /// Move NimsForest to this standby node without losing acknowledged messages
     #[command(after_help = "Examples:\n  forest-agent promote\n  forest-agent promote --wait 5m")]
     Promote {
-        /// Maximum time to wait for NimsForest to run on this node
+        /// Maximum time to wait while NimsForest's work makes no progress, and then for it to run on this node
         #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
         wait: Duration,
+        /// Stop NimsForest even if it has not finished its work by then, or its memory streams cannot be moved
+        #[arg(long)]
+        accept_data_loss: bool,
     },
     /// Remove a permanently dead node from the JetStream meta group and the registry
     #[command(after_help = "Examples:\n  \

@@ -63,10 +63,15 @@ impl NodeDataGuard {
     /// Returns the node on which `operation` stops NimsForest, if a stream or consumer is only in its memory.
     pub(super) fn nimsforest_node_to_prepare(&self, operation: &ServerOperation) -> Option<String> {
         let inventory = self.guard.baseline()?;
-        inventory.nimsforest_node.clone().filter(|node| {
-            inventory.nimsforest_restarts(operation).contains(&node.as_str())
-                && inventory.streams.iter().any(|stream| stream.has_memory_state_on(node))
-        })
+        let node = self.nimsforest_node_to_stop(operation);
+        node.filter(|node| inventory.streams.iter().any(|stream| stream.has_memory_state_on(node)))
+    }
+
+    /// Returns the node that runs NimsForest, if `operation` stops it there.
+    pub(super) fn nimsforest_node_to_stop(&self, operation: &ServerOperation) -> Option<String> {
+        let inventory = self.guard.baseline()?;
+        let node = inventory.nimsforest_node.clone();
+        node.filter(|node| inventory.nimsforest_restarts(operation).contains(&node.as_str()))
     }
 
     /// Prints the plan as the result of a dry run.

@@ -233,7 +233,9 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
         AgentCliSubcommand::Restart { wait, downgrade, safety, .. } => {
             restart::run(settings, common, safety.restart_options(*wait, *downgrade), safety.dry_run)
         }
-        AgentCliSubcommand::Promote { wait } => promote::run(settings, common, Promote { wait: *wait }),
+        AgentCliSubcommand::Promote { wait, accept_data_loss } => {
+            promote::run(settings, common, Promote { wait: *wait, accept_data_loss: *accept_data_loss })
+        }
         AgentCliSubcommand::Pin(args) => pin::run(settings, common, args),
         AgentCliSubcommand::Remount => remount::run(settings, common),
         AgentCliSubcommand::Leave { force, safety } => leave::run(settings, common, *force, *safety),

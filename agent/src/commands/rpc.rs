@@ -26,6 +26,7 @@ use crate::control::ControlRequest;
 use crate::data::backup::caller::RpcCaller;
 use crate::host::node_key;
 use crate::reconciler::steps;
+use crate::servers::engine::EngineProperties;
 
 /// Serves the request on the standard input. Its error is sent to the caller, and is not printed as well.
 #[inline(never)] // The large futures of the requests must not become part of a stack frame of the daemon.
@@ -49,20 +50,21 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
     let settings = || checked(unchecked()?);
 
     match &request {
-        Request::OpenGate(_)
-        | Request::CheckGate(_)
-        | Request::Promote(_)
-        | Request::Rejoin(_)
-        | Request::SelfReport(_) => relay(&*settings()?, request, &CancellationToken::new()),
+        Request::OpenGate(_) | Request::CheckGate(_) | Request::Rejoin(_) | Request::SelfReport(_) => {
+            relay(&*settings()?, request, &CancellationToken::new())
+        }
         Request::Restart(rpc::Restart(options)) | Request::PrepareReboot(rpc::PrepareReboot(options)) => {
             let settings = settings()?;
             restart::approve(&settings, *options)?;
-            relay(&settings, request, &CancellationToken::new())
+            relay(&settings, request, &drain_cancellation(&settings, &caller))
         }
+        Request::Promote(_) => relay(&*settings()?, request, &caller.cancel),
         // The moves must not go on after morpheus has gone, because the operation lock is free again.
         Request::Rebalance(_) => relay(&*settings()?, request, &caller.cancel),
         Request::Upgrade(request) => {
-            reply(request, upgrade::perform(&*settings()?, config, environment, request).map(drop))
+            let settings = settings()?;
+            let cancel = drain_cancellation(&settings, &caller);
+            reply(request, upgrade::perform(&settings, config, environment, request, &cancel).map(drop))
         }
         Request::CheckState(request) => {
             let state_dir = match &request.state_dir {
@@ -134,6 +136,16 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         }
         Request::Restore(request) => reply(request, backup::restore(&*settings()?, request, &caller)),
         Request::VerifySnapshots(request) => reply(request, backup::verify_snapshots(request, &caller)),
+    }
+}
+
+/// Returns the token that ends a restart. A restart normally outlasts its caller, but one that waits for NimsForest keeps
+/// its input paused, possibly for many minutes.
+fn drain_cancellation(settings: &AgentSettings, caller: &RpcCaller) -> CancellationToken {
+    if EngineProperties::of(settings).has_standby_server {
+        caller.cancel.clone()
+    } else {
+        CancellationToken::new()
     }
 }
 

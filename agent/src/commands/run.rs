@@ -19,6 +19,7 @@ use forest_host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, e
 use forest_host::supervisor::{ChildLogFilter, PreStartHook, SupervisorFactory, SupervisorLimits};
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use tokio::sync::{Notify, mpsc, watch};
 
 use self::services::{ServiceStatusSenders, Services};
@@ -32,11 +33,12 @@ use crate::host::panics::{reload_after_panic, watch_panics};
 use crate::host::state_file::{StateFileKind, format};
 use crate::logging;
 use crate::membership::store_identity;
-use crate::nimsforest::output_leaders;
 use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle};
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::sync_after_shutdown;
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
+use crate::nimsforest::{output_leaders, planned_stop};
+use crate::node::nimsforest::drain::DrainLimits;
 use crate::node::nimsforest::role::FailoverStatusReceiver;
 use crate::node::{
     AgentInstanceInfo, CheckResults, ClusterStatus, EngineStatus, HealthCheckResult, NodeStatus,
@@ -201,7 +203,7 @@ async fn serve(
     // NimsForest's failover, which sends its requests to the supervisors like the reconciler's steps.
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let handover = ShutdownHandover::new(&settings);
-    let fence = services.start_nimsforest(&desired_tx, &handover, &restarts, status.failover);
+    let fence = services.start_nimsforest(&children, &desired_tx, &handover, &restarts, status.failover);
 
     // The steps, and the watcher that tells the reconciler when to check them.
     let step_deps = environment.step_deps(cache, &versions);
@@ -300,10 +302,17 @@ async fn prepare_stop(
     observed: watch::Receiver<ObservedNodeState>,
 ) {
     output_leaders::hand_over_before_stop(&settings, &observed).await;
-    handover.run().await;
+
+    // The handover drains NimsForest too, but would wait for as long as the work progresses.
     let nimsforest = observed.borrow().nimsforest.clone();
-    if let Some(pid) = nimsforest.runs.pid() {
-        nimsforest.relay.drain(pid).await;
+    let drain = nimsforest.runs.pid().map(|pid| nimsforest.drain.request(pid));
+    let limit_drain =
+        OptionFuture::from(drain.as_ref().map(|drain| drain.wait_or_discard(DrainLimits::URGENT)));
+    tokio::join!(limit_drain, handover.run());
+
+    let remaining_pid = observed.borrow().nimsforest.runs.pid();
+    if let Some(pid) = remaining_pid {
+        planned_stop::prepare_urgent_stop(&observed, pid).await;
     }
 }
 

@@ -22,6 +22,7 @@ use forest_shared_file::safe_open::open_configured;
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print_diagnostic, print_output, print_warning};
@@ -60,7 +61,7 @@ pub(super) fn run(
             .with_next("pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both"));
     }
 
-    let report = perform(settings, &common.config, environment, &request)?;
+    let report = perform(settings, &common.config, environment, &request, &CancellationToken::new())?;
     if request.dry_run {
         // A new agent leaves the engine running.
         let guard = match request.engine {
@@ -79,12 +80,14 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Upgrades the node, or only checks the binaries in a dry run. Returns the node's health report.
+/// Upgrades the node, or only checks the binaries in a dry run. Returns the node's health report. `cancel` ends only the
+/// wait for the engine's restart.
 pub(super) fn perform(
     settings: &AgentSettings,
     config: &Path,
     environment: &ProcessEnv,
     request: &Upgrade,
+    cancel: &CancellationToken,
 ) -> Result<HealthReport, AgentCliCommandError> {
     let _lock = try_block_on(acquire_upgrade_lock(settings, request.restart.wait))?;
     // The previous holder of the lock may have edited the file.
@@ -99,7 +102,7 @@ pub(super) fn perform(
     {
         restart::approve(settings, request.restart)?;
     }
-    block_on(upgrade.run(request))?
+    block_on(upgrade.run(request, cancel))?
 }
 
 /// Takes the lock that serializes upgrades, remounts and removals of dead nodes. Waits for it, because an upgrade started by a CLI that has
@@ -157,7 +160,11 @@ impl NodeBinariesUpgradeCommand<'_> {
         Ok(())
     }
 
-    async fn run(&self, request: &Upgrade) -> Result<HealthReport, AgentCliCommandError> {
+    async fn run(
+        &self,
+        request: &Upgrade,
+        cancel: &CancellationToken,
+    ) -> Result<HealthReport, AgentCliCommandError> {
         let Upgrade { agent, engine, .. } = request;
         if let Some(engine) = engine {
             self.check_engine_compatible(engine, request).await?;
@@ -182,7 +189,8 @@ impl NodeBinariesUpgradeCommand<'_> {
 
         let engine = engine.as_ref().map(|engine| engine.sha256);
         let finish = ControlRequest::FinishUpgrade { engine, restart: request.restart };
-        let report = call_daemon(self.settings, finish).await?;
+        let report = cancel.run_until_cancelled(call_daemon(self.settings, finish)).await;
+        let report = report.ok_or_else(|| Fault::new(Reason::Interrupted, "the caller has gone"))??;
 
         if agent.is_some()
             && let Some(executable) = self.executable

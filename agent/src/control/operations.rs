@@ -4,6 +4,7 @@
 //! reconciler, and follows the node status until the reconciler has done it. It can be cancelled at any `await`, and
 //! the same request then resumes it. Others, such as a rebalance, store no request and do their work themselves.
 
+mod drain;
 mod full_disk;
 mod leave;
 mod promote;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
-use forest_core::rpc::{AgentRequest, AnyAgentRequest};
+use forest_core::rpc::{AgentRequest, AnyAgentRequest, RestartOptions};
 use forest_host::signals::StopOrReloadSignal;
 use serde::Serialize;
 use serde_json::Value;
@@ -96,6 +97,10 @@ impl ControlOperation {
             ControlRequest::PrepareRestart { node, timeout } => {
                 encode(self.prepare_restart(&node, timeout).await)
             }
+            ControlRequest::DrainNimsforest { node, timeout } => {
+                let options = RestartOptions { wait: timeout, ..RestartOptions::default() };
+                encode(self.drain_nimsforest(&node, options).await.map(drop))
+            }
             ControlRequest::ResumeRejoin(request) => reply(&request, self.rejoin(request, true).await),
             ControlRequest::AwaitHealthyEngine { timeout, must_be_active } => {
                 encode(self.finish_restart(timeout, must_be_active).await)
@@ -123,7 +128,7 @@ impl ControlOperation {
             Request::CheckGate(request) => reply(request, self.check_gate(request.wait).await),
             Request::Restart(request) => reply(request, self.restart(request.0).await),
             Request::PrepareReboot(request) => reply(request, self.prepare_reboot(request.0).await),
-            Request::Promote(request) => reply(request, self.promote(request.wait).await),
+            Request::Promote(request) => reply(request, self.promote(*request).await),
             Request::Rejoin(request) => reply(request, self.rejoin(*request, false).await),
             Request::SelfReport(request) => reply(request, self.self_report().await),
             Request::Rebalance(request) => reply(request, self.rebalance(request).await),

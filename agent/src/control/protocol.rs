@@ -56,6 +56,9 @@ pub enum ControlRequest {
     DelayRemoval,
     /// Moves the streams and consumers that are only in the memory of `node` to other nodes.
     PrepareRestart { node: String, timeout: Duration },
+    /// Waits until the NimsForest on `node` has finished its work, or has made no progress for `timeout`. Its input resumes
+    /// afterwards.
+    DrainNimsforest { node: String, timeout: Duration },
     /// Continues a request for which an earlier daemon found the node removed, and may have readmitted it already.
     ResumeRejoin(rpc::Rejoin),
     /// Waits until no restart is pending, the engine is healthy and its replicas have caught up. With `must_be_active`,
@@ -82,11 +85,12 @@ impl ControlRequest {
             | Self::AwaitHealthyEngine { timeout, .. }
             | Self::AcceptEmptyStore { timeout }
             | Self::IgnoreFullDisk { timeout }
+            | Self::DrainNimsforest { timeout, .. }
             | Self::PrepareRestart { timeout, .. } => *timeout,
             Self::FinishUpgrade { restart, .. } => restart.wait,
             Self::Rpc(request) => match **request {
                 AnyAgentRequest::CheckGate(rpc::CheckGate { wait })
-                | AnyAgentRequest::Promote(rpc::Promote { wait }) => wait,
+                | AnyAgentRequest::Promote(rpc::Promote { wait, .. }) => wait,
                 AnyAgentRequest::Restart(rpc::Restart(options))
                 | AnyAgentRequest::PrepareReboot(rpc::PrepareReboot(options)) => options.wait,
                 _ => Duration::ZERO,

@@ -79,6 +79,7 @@ pub fn build_report(
         engine: build_engine_report(node_status, wall_clock),
         role: node_status.role,
         nimsforest_start: if is_active { cluster.nimsforest_start.clone() } else { None },
+        nimsforest_drain: cluster.nimsforest_drain.clone(),
         oldest_held_message_seconds: cluster
             .oldest_held_at
             .map(|stored_at| now.saturating_duration_since(stored_at).as_secs()),
@@ -178,6 +179,9 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.engine.pid = None;
     if let Some(error) = report.nimsforest_start.as_mut().and_then(|start| start.error.as_mut()) {
         error.clear();
+    }
+    if let Some(drain) = &mut report.nimsforest_drain {
+        drain.busy.clear();
     }
     if let Some(error) = report.backup.as_mut().and_then(|backup| backup.last_error.as_mut()) {
         error.message.clear();

@@ -22,9 +22,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use super::down_nodes::DownNodeDetector;
-use super::fence::{self, KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest};
+use super::fence::{KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest};
 use super::leader_announcement::run_leader_announcement;
-use super::lease::keeper::LeaderLeaseKeeper;
+use super::lease::keeper::{LeaderLeaseKeeper, LeaseReleaseCause};
 use super::lease::stream::{LeaderLeaseStreamClient, StoredPromoteRequest};
 use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use super::pending_leaders::PendingMetaLeaderTransfers;
@@ -32,6 +32,7 @@ use super::plan::{
     FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction,
     NimsforestStopReason, RaftGroupId, RunningEngineKind, next_failover_action, scale_up_before_start,
 };
+use super::planned_stop;
 use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
@@ -388,18 +389,46 @@ impl NimsforestFailoverController {
                 timeout(MOVE_ROUND_TIMEOUT, self.move_replicas(goals)).await
             }
             NimsforestFailoverAction::AcquireLease => {
-                timeout(ACTION_TIMEOUT, self.keeper.acquire(&lease_stream, &tracker, nodes.failover_disabled))
-                    .await
+                timeout(ACTION_TIMEOUT, self.acquire_lease(&lease_stream, &tracker, &nodes)).await
             }
             NimsforestFailoverAction::ReleaseLease(successor) => {
-                let is_shutting_down = self.shutdown.is_requested();
-                timeout(ACTION_TIMEOUT, self.keeper.release(&lease_stream, successor, is_shutting_down)).await
+                timeout(ACTION_TIMEOUT, self.release_lease(&lease_stream, successor)).await
             }
             _ => timeout(ACTION_TIMEOUT, self.apply_action(observed, &nats, &action)).await,
         };
         if let Ok(Err(err)) = result {
             tracing::info!(?action, %err, "failover action failed; retrying");
         }
+    }
+
+    /// Tries to acquire the lease that `tracker` shows as available. On success, this node reports the work that the
+    /// previous holder has lost, because that node may be down, cut off or revoked.
+    async fn acquire_lease(
+        &self,
+        lease_stream: &LeaderLeaseStreamClient,
+        tracker: &LeaderLeaseTracker,
+        nodes: &ForestMembers,
+    ) -> NatsResult<()> {
+        self.keeper.acquire(lease_stream, tracker, nodes.failover_disabled).await?;
+
+        let Some(previous) = tracker.last_lease().map(|stored| &stored.lease) else { return Ok(()) };
+        let node = if previous.holder.is_empty() { &previous.previous_holder } else { &previous.holder };
+        if self.keeper.tracker().held().is_some() && node != self.settings.node.as_str() {
+            let work = self.gatherer.observed.borrow().nimsforest.work.clone();
+            work.record_loss(&format!("stopped on {node}"), &previous.busy_components);
+        }
+        Ok(())
+    }
+
+    async fn release_lease(&self, lease_stream: &LeaderLeaseStreamClient, successor: &str) -> NatsResult<()> {
+        let cause = if self.shutdown.is_requested() {
+            LeaseReleaseCause::Shutdown {
+                discarded: self.gatherer.observed.borrow().nimsforest.work.discarded(),
+            }
+        } else {
+            LeaseReleaseCause::Switchover
+        };
+        self.keeper.release(lease_stream, successor, cause).await
     }
 
     /// Names in the lease the node that should become meta leader next. None is named while a start is being prepared,
@@ -699,8 +728,7 @@ impl NimsforestFailoverController {
                 let restarts_here =
                     *action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
                 let kill_delay = if restarts_here { STORE_CLOSE_TIMEOUT } else { KILL_DELAY };
-                let relay = &observed.nimsforest.relay;
-                fence::stop_nimsforest_when_idle(&self.supervisor_tx, relay, pid, kill_delay);
+                planned_stop::stop_when_idle(&self.supervisor_tx, &self.gatherer.observed, pid, kill_delay);
                 Ok(())
             }
             NimsforestFailoverAction::CreateStreams(replicas) => {

@@ -2,7 +2,11 @@
 //!
 //! NimsForest acknowledges a message at once and queues the work in memory, so an empty `RIVER` proves nothing. Its
 //! consumers are therefore paused, and it counts as idle once it has stopped writing to `HUMUS` and `KV_SOIL`. After a
-//! burst of 3,000 payments, that took 4 to 42 s.
+//! burst of 3,000 payments, that took 4 to 42 s. Before a stop, its log must also show no busy component
+//! ([`before_stop`]).
+
+pub(super) mod before_stop;
+pub(crate) mod remote;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -25,10 +29,12 @@ const STALLED_DECOMPOSER_SAMPLE_COUNT: u32 = 60;
 /// Time without a write after which a NimsForest that had queued work is idle. A nim waits up to 5 s for each write to
 /// `HUMUS`, so a slow disk or a lost response stalls its whole queue for that long.
 const STALLED_WRITE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Time for which a consumer is paused. It exceeds the longest drain, and ends by itself if the agent is gone.
+/// Time for which a consumer is paused. The pause ends by itself if the agent is gone.
 const PAUSE_DURATION: SignedDuration = SignedDuration::from_mins(2);
+/// Interval at which a drain renews the pause.
+const PAUSE_RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 /// Time without a response after which a drain gives up. An election takes up to nine seconds.
-pub(super) const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Length of the pause whose end wakes a consumer. It must reach the consumer's leader before it is over.
 const WAKING_PAUSE_DURATION: SignedDuration = SignedDuration::from_millis(300);
 /// Interval between attempts to resume the consumers. It exceeds [`WAKING_PAUSE_DURATION`].
@@ -94,12 +100,14 @@ impl NimsforestIdleDetector {
 pub(super) struct NimsforestInput {
     address: SocketAddr,
     client: CachedNatsClient,
+    /// Time at which all consumers were last asked to pause.
+    paused_at: Option<Instant>,
 }
 
 impl NimsforestInput {
     /// `address` is the client port of NimsForest's own server.
     pub(super) fn new(address: SocketAddr) -> Self {
-        Self { address, client: CachedNatsClient::default() }
+        Self { address, client: CachedNatsClient::default(), paused_at: None }
     }
 
     /// Returns a connection to NimsForest's server. It is a new one if a request has timed out.
@@ -117,7 +125,7 @@ impl NimsforestInput {
         let mut last_response = Instant::now();
 
         loop {
-            let sample = async { pause_and_sample(&self.connect().await?).await }.await;
+            let sample = self.pause_and_sample().await;
             if detector.record(sample.as_ref().ok().copied(), Instant::now()) {
                 return Ok(());
             }
@@ -150,26 +158,33 @@ impl NimsforestInput {
             poller.pause().await;
         }
     }
-}
 
-/// Pauses those of NimsForest's consumers that still deliver, and samples its activity.
-async fn pause_and_sample(nats: &NatsClient) -> NatsResult<NimsforestActivitySample> {
-    let observers = fetch_observers(nats).await?;
-    let pause = json!({"pause_until": Timestamp::now() + PAUSE_DURATION});
-    for observer in &observers {
-        if !observer.paused {
-            request(nats, &format!("CONSUMER.PAUSE.{RIVER}.{}", observer.name), &pause).await?;
+    /// Pauses those of NimsForest's consumers that still deliver or whose pause is due for renewal, and samples its activity.
+    async fn pause_and_sample(&mut self) -> NatsResult<NimsforestActivitySample> {
+        let nats = &self.connect().await?;
+        let observers = fetch_observers(nats).await?;
+
+        let is_renewal_due = self.paused_at.is_none_or(|time| time.elapsed() >= PAUSE_RENEWAL_INTERVAL);
+        let pause = json!({"pause_until": Timestamp::now() + PAUSE_DURATION});
+        for observer in &observers {
+            if !observer.paused || is_renewal_due {
+                request(nats, &format!("CONSUMER.PAUSE.{RIVER}.{}", observer.name), &pause).await?;
+            }
         }
+        if is_renewal_due {
+            self.paused_at = Some(Instant::now());
+        }
+
+        let humus = streams::fetch_stream(nats, HUMUS).await?;
+        let decomposer = streams::fetch_decomposer_info(nats).await?;
+        Ok(NimsforestActivitySample {
+            is_paused: observers.iter().all(|observer| observer.paused),
+            deliveries: observers.iter().map(|observer| observer.delivered.consumer_seq).sum(),
+            unacknowledged: observers.iter().map(|observer| observer.num_ack_pending).sum(),
+            humus_last_seq: humus.map_or(0, |stream| stream.last_seq),
+            decomposer_backlog: decomposer.map_or(0, |info| info.num_pending + info.num_ack_pending),
+        })
     }
-    let humus = streams::fetch_stream(nats, HUMUS).await?;
-    let decomposer = streams::fetch_decomposer_info(nats).await?;
-    Ok(NimsforestActivitySample {
-        is_paused: observers.iter().all(|observer| observer.paused),
-        deliveries: observers.iter().map(|observer| observer.delivered.consumer_seq).sum(),
-        unacknowledged: observers.iter().map(|observer| observer.num_ack_pending).sum(),
-        humus_last_seq: humus.map_or(0, |stream| stream.last_seq),
-        decomposer_backlog: decomposer.map_or(0, |info| info.num_pending + info.num_ack_pending),
-    })
 }
 
 /// Resumes the paused consumers and, with `may_wake`, wakes those that leave messages waiting. Returns their number.

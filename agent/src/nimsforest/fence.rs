@@ -12,7 +12,6 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::lease::LeaderLeaseTracker;
-use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedNodeState};
 
 /// Interval for checking whether NimsForest's leader lease has expired, far shorter than the lease's safety margin. The
@@ -112,25 +111,5 @@ pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_d
             // An error means that the process has already exited.
             let _ = pidfd_send_signal(&process, Signal::KILL);
         }
-    });
-}
-
-/// Stops the NimsForest process `pid` like [`stop_nimsforest`] once it has finished its work. Returns immediately, and
-/// does nothing if such a stop is under way.
-pub(super) fn stop_nimsforest_when_idle(
-    supervisor_tx: &DesiredRunSender,
-    relay: &HeldMessageRelayHandle,
-    pid: u32,
-    kill_delay: Duration,
-) {
-    if !relay.request_drain(pid) {
-        return;
-    }
-    let supervisor_tx = supervisor_tx.clone();
-    let relay = relay.clone();
-    // The stop follows even if its cause has passed, because a drained NimsForest receives no more messages.
-    tokio::spawn(async move {
-        relay.drain(pid).await;
-        stop_nimsforest(&supervisor_tx, pid, kill_delay);
     });
 }

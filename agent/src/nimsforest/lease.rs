@@ -57,6 +57,9 @@ pub struct LeaderLease {
     /// A node that the others should make meta leader once, because a new leader snapshots the meta group's state.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub requested_meta_leader: String,
+    /// The components whose work is lost if this is the holder's last write. Its successor reports them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub busy_components: Vec<String>,
 }
 
 /// A write of the leader lease that is rejected if another write comes first.

@@ -18,14 +18,16 @@
 
 pub mod controller;
 mod down_nodes;
-mod drain;
+pub(crate) mod drain;
 pub(crate) mod fence;
 pub mod holding;
 mod leader_announcement;
 pub mod lease;
+pub(crate) mod lost_work;
 pub(crate) mod output_leaders;
 mod pending_leaders;
 pub mod plan;
+pub(crate) mod planned_stop;
 mod port_discovery;
 pub mod probe;
 pub(crate) mod proxy;

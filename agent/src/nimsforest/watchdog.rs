@@ -11,9 +11,10 @@ use forest_core::streams::BUILT_IN_SUBJECTS;
 use forest_jetstream::client::CachedNatsClient;
 use tokio::sync::{mpsc, watch};
 
-use super::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest_when_idle};
+use super::drain::remote;
+use super::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid};
 use super::output_leaders::OutputLeaderKeeper;
-use super::{startup_requests, streams};
+use super::{planned_stop, startup_requests, streams};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
@@ -40,7 +41,7 @@ pub(super) async fn run_watchdog(
             if let Some(pid) = pid {
                 observers.begin_run();
                 let cause = tokio::select! {
-                    never = keep_leaders(pid, &restarts.streams, &events) => match never {},
+                    never = serve_run(pid, &restarts.streams, &events) => match never {},
                     () = follow_run(settings, pid, latest.clone(), &mut observers) => "its observers on RIVER are missing",
                     () = wait_for(&mut latest, |observed| observed.share.suspends_nimsforest()) => {
                         "an operation changes its streams"
@@ -51,12 +52,7 @@ pub(super) async fn run_watchdog(
                 // Sending fails only while the agent shuts down.
                 let _ = events.send(format!("stopping NimsForest (pid {pid}), because {cause}"));
                 restarts.prepare_unattended().await;
-                stop_nimsforest_when_idle(
-                    &supervisor_tx,
-                    &latest.borrow().nimsforest.relay,
-                    pid,
-                    STORE_CLOSE_TIMEOUT,
-                );
+                planned_stop::stop_when_idle(&supervisor_tx, &latest, pid, STORE_CLOSE_TIMEOUT);
             }
             std::future::pending::<()>().await;
         };
@@ -108,8 +104,8 @@ async fn follow_run(
     }
 }
 
-/// Places the leaders from the end of the start of the process `pid` until the drain for its stop, whose pause must last.
-async fn keep_leaders(
+/// Places the leaders and serves requests for a drain, from the end of the start of the process `pid`.
+async fn serve_run(
     pid: u32,
     gatherer: &StreamInventoryGatherer,
     events: &mpsc::UnboundedSender<String>,
@@ -118,11 +114,22 @@ async fn keep_leaders(
     let address = wait_for_client_address(&observed, pid).await;
     wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)).await;
 
-    let relay = observed.borrow().nimsforest.relay.clone();
+    // The keeper resumes the input when it starts, and so must not run during a drain.
+    let drain = observed.borrow().nimsforest.drain.clone();
+    let keep_leaders = async {
+        loop {
+            drain.wait_for_draining_pid(|draining| draining != Some(pid)).await;
+            tokio::select! {
+                biased;
+                () = drain.wait_for_draining_pid(|draining| draining == Some(pid)) => {}
+                never = Box::pin(OutputLeaderKeeper::new(address, gatherer, events).run()) => match never {},
+            }
+        }
+    };
+
     tokio::select! {
-        biased;
-        () = relay.wait_for_drain_request(pid) => std::future::pending().await,
-        never = Box::pin(OutputLeaderKeeper::new(address, gatherer, events).run()) => never,
+        never = keep_leaders => never,
+        never = remote::serve(address, gatherer.settings.node.as_str(), &drain, pid) => never,
     }
 }
 

@@ -12,8 +12,8 @@ use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{
-    AgentStep, EngineLoad, HealthCheckName, JetStreamUsageReport, MachineBootReport, NimsforestRole,
-    NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
+    AgentStep, EngineLoad, HealthCheckName, JetStreamUsageReport, MachineBootReport, NimsforestDrainProgress,
+    NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
 };
 use forest_core::keys::OperatorPublicKey;
 use forest_core::signed_document::SignedDocumentVersion;
@@ -131,6 +131,8 @@ pub struct ClusterStatus {
     pub applied_document: Option<SignedDocumentVersion>,
     /// The result of NimsForest's last start on this node.
     pub nimsforest_start: Option<NimsforestStartResult>,
+    /// NimsForest's progress while a planned stop waits for it.
+    pub nimsforest_drain: Option<NimsforestDrainProgress>,
     /// Time at which the oldest message that waits for NimsForest was stored.
     pub oldest_held_at: Option<Instant>,
     /// The signed document that this node follows.

@@ -140,7 +140,7 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         let nimsforest = &inputs.observed.nimsforest;
         first_by_severity([
             inputs.observed.panic.clone(),
-            nimsforest.relay.interrupted_work_fault(inputs.now),
+            nimsforest.work.loss_fault(),
             log_flood_fault(status),
             nimsforest.runs.unrecognized_version_fault(),
             log_warning,

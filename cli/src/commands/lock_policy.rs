@@ -52,7 +52,7 @@ impl Command {
                 _ => Never,
             },
             Self::Backup(BackupCommand::Restore(args)) => unless(args.dry_run, "backup restore"),
-            Self::Node(NodeCommand::Promote(args)) => unless(args.dry_run, "node promote"),
+            Self::Node(NodeCommand::Promote(args)) => unless(args.safety.dry_run, "node promote"),
             Self::Teardown(args) if args.force && !args.dry_run => Emergency("teardown --force"),
             Self::Teardown(args) => unless(args.dry_run, "teardown"),
             Self::Backup(_)

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::args::TimeoutArg;
+use crate::args::{DataSafetyArgs, TimeoutArg};
 use crate::commands::change::Change;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, OpenedForest};
@@ -18,10 +18,10 @@ pub struct PromoteStandbyNodeArgs {
     pub forest: String,
     /// Node or host that should run NimsForest
     pub node: String,
-    /// Show the plan, and change nothing
-    #[arg(long)]
-    pub dry_run: bool,
-    /// How long to wait for NimsForest to switch over to the node
+    /// Whether to act, and whether to stop a NimsForest that has not finished its work
+    #[command(flatten)]
+    pub safety: DataSafetyArgs,
+    /// How long to wait while NimsForest's work makes no progress, and for it to switch over to the node
     #[command(flatten)]
     pub timeout: TimeoutArg,
 }
@@ -29,7 +29,7 @@ pub struct PromoteStandbyNodeArgs {
 impl PromoteStandbyNodeArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let options =
-            ExecutionOptions { timeout: self.timeout, ..ExecutionOptions::with_dry_run(self.dry_run) };
+            ExecutionOptions { timeout: self.timeout, safety: self.safety, ..ExecutionOptions::default() };
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let node = change.observed.resolve(&self.node)?;
         change.target.tasks.push(Task::Promote(node.clone()));

@@ -99,7 +99,8 @@ pub(super) async fn run_task(
             apply_declarations(executor, removed, progress).await?;
         }
         Task::Promote(node) => {
-            let request = rpc::Promote { wait: executor.restart_timeout() };
+            let accept_data_loss = executor.options.safety.accept_data_loss;
+            let request = rpc::Promote { wait: executor.restart_timeout(), accept_data_loss };
             executor.results.tasks.switchover = Some(forest.call(node, request, progress).await?);
             executor.report_node(node, NodeResultStatus::Pass);
         }

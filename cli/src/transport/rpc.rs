@@ -274,7 +274,7 @@ mod tests {
     async fn call_script(script: &str) -> Result<PromoteOutput, CliError> {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
-        let request = rpc::Promote { wait: Duration::ZERO };
+        let request = rpc::Promote { wait: Duration::ZERO, accept_data_loss: false };
         call(command, "n1", request, RpcFileAccess::None, &mut Ui::non_interactive().progress()).await
     }
 

@@ -478,10 +478,13 @@ reasons! {
     NimsforestWriteLost = "nimsforest_write_lost",
         "find the event in the engine's log, and send it again if SOIL lacks its result; the warning ends a minute after \
          the last such write";
-    /// NimsForest was still working when a planned stop had waited for a minute. It queues its work in memory, so tasks may be missing.
+    /// A planned stop gave up, because NimsForest did not finish its work. It keeps running, and its input flows again.
+    NimsforestBusy = "nimsforest_busy",
+        "run the command again when that work has ended, or add --accept-data-loss to discard it";
+    /// NimsForest stopped while it was working. It queues its work in memory, so tasks or replies may be missing.
     NimsforestWorkLost = "nimsforest_work_lost",
-        "send the events of the minutes before the stop again if SOIL lacks their results, and reduce NimsForest's input \
-         before the next stop; the warning ends after ten minutes";
+        "send the events of the minutes before the stop again if their results or replies are missing; the warning ends \
+         after ten minutes";
     /// NimsForest cannot decode a message in one of its streams, and receives it again without end.
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
         "find the message with `nats stream view RIVER` (or HUMUS) and delete it with `nats stream rmm STREAM \

@@ -98,6 +98,9 @@ pub struct HealthReport {
     pub role: NimsforestRole,
     /// The result of NimsForest's start on this node. `null` while it is starting, and on nodes that are not active.
     pub nimsforest_start: Option<NimsforestStartResult>,
+    /// NimsForest's progress while a planned stop waits for it on this node. It is absent at other times.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nimsforest_drain: Option<NimsforestDrainProgress>,
     /// Age in seconds of the oldest message that waits in the stream `HELD` until NimsForest can process it. `null` if
     /// no message waits, if the stream cannot be read, and in forests without NimsForest.
     pub oldest_held_message_seconds: Option<u64>,
@@ -195,6 +198,29 @@ pub struct NimsforestStartResult {
     /// The reason why it keeps failing or runs without a part of its forest.yaml, or `null` if all of it is operational.
     /// The text is empty in a redacted report.
     pub error: Option<String>,
+}
+
+/// How far NimsForest is with the work that a planned stop waits for.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct NimsforestDrainProgress {
+    /// Whether it has finished.
+    pub is_idle: bool,
+    /// The components that are working, such as `nim chat`. The list is empty in a redacted report.
+    pub busy: Vec<String>,
+    /// Number of events that it has finished since its input was paused.
+    pub finished: u64,
+    /// A counter that grows unless the busy components are stalled.
+    pub steps: u64,
+}
+
+impl NimsforestDrainProgress {
+    /// Returns a line for the operator who waits.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let busy =
+            if self.busy.is_empty() { String::new() } else { format!("; busy: {}", self.busy.join(", ")) };
+        format!("waiting for NimsForest to finish its work ({} events done{busy})", self.finished)
+    }
 }
 
 /// The SHA-256 digests of the binaries that a node runs, in hexadecimal. Each is `null` while it is unknown, and for

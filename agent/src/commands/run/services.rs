@@ -21,7 +21,6 @@ use crate::membership::client_gate::run_client_gate;
 use crate::membership::first_joins::expedite_first_joins;
 use crate::membership::gate::NodeGate;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::nimsforest::controller;
 use crate::nimsforest::fence::LeaseFence;
 use crate::nimsforest::holding::relay;
 use crate::nimsforest::lease::keeper::LeaderLeaseKeeper;
@@ -29,6 +28,7 @@ use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::run_store_sync;
 use crate::nimsforest::webhooks::NimsforestWebhookRelay;
+use crate::nimsforest::{controller, lost_work};
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{
     BackgroundStatus, BinaryDigests, DesiredRunSender, NodeStatus, ObservedNodeState, PendingGate,
@@ -217,6 +217,7 @@ impl Services {
     /// which outlasts [`Self::stop`], or `None` if the engine has no failover.
     pub(super) fn start_nimsforest(
         &mut self,
+        children: &ChildSupervisors,
         supervisor_tx: &DesiredRunSender,
         handover: &ShutdownHandover,
         restarts: &PlannedRestartCoordinator,
@@ -226,13 +227,21 @@ impl Services {
             Arc::clone(&self.settings),
             self.observed.clone(),
             self.status_updates.clone(),
-            self.events.clone(),
         ));
         self.spawn(run_store_sync(Arc::clone(&self.settings), self.observed.clone()));
 
         if !EngineProperties::of(&self.settings).has_standby_server {
             return None;
         }
+
+        let work = self.observed.borrow().nimsforest.work.clone();
+        self.spawn(lost_work::follow_work(children.engine.status(), work.clone()));
+        self.graceful_tasks.spawn(lost_work::keep_warning(
+            Arc::clone(&self.settings),
+            work,
+            self.stop.clone(),
+        ));
+
         let keeper = Arc::new(LeaderLeaseKeeper::load(&self.settings));
         let fence = LeaseFence::start(keeper.subscribe(), self.observed.clone(), supervisor_tx.clone());
         self.spawn(controller::run_failover_controller(

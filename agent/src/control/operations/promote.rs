@@ -1,5 +1,5 @@
-//! `Promote`: moves NimsForest to this node by writing a promote request to the leader lease stream. The active node
-//! sees it, lets NimsForest finish its work in progress, and releases the lease. This node's failover controller then
+//! `Promote`: lets NimsForest finish its work, and moves it to this node by writing a promote request to the leader lease
+//! stream. The active node sees it, stops NimsForest and releases the lease. This node's failover controller then
 //! takes over. The request expires unless the operation keeps repeating it.
 
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::output::PromoteOutput;
+use forest_core::rpc::{Promote, RestartOptions};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use tokio::time::Instant;
@@ -19,6 +20,7 @@ use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitch
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::stream_status::StreamStatus;
 use crate::nimsforest::streams;
+use crate::node::nimsforest::drain::DrainRequest;
 use crate::servers::engine::EngineProperties;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,7 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl ControlOperation {
-    pub(super) async fn promote(&mut self, timeout: Duration) -> Result<PromoteOutput, Fault> {
+    pub(super) async fn promote(&mut self, request: Promote) -> Result<PromoteOutput, Fault> {
+        let timeout = request.wait;
         let settings = Arc::clone(&self.daemon.settings);
         let engine = EngineProperties::of(&settings);
         if !engine.has_standby_server {
@@ -61,18 +64,13 @@ impl ControlOperation {
             }
         };
 
+        let mut _drain = None;
         if let Some(holder) = other_holder {
-            // The switchover restarts the holder's server. The `engine` step prepares the restart of this node's.
-            self.prepare_restart(&holder, timeout).await.map_err(|fault| {
-                fault.with_remedy(
-                    "fix the reported cause, or run `sudo forest-agent restart --accept-data-loss` on that node",
-                )
-            })?;
-            self.note(format!(
-                "waiting for {holder} to finish its work in progress and release the leader lease"
-            ));
+            _drain = self.prepare_holder(&holder, request).await?;
+            self.note(format!("waiting for {holder} to release the leader lease"));
         }
 
+        let deadline = Instant::now() + timeout;
         let mut request = NimsforestSwitchoverRequest::new(&lease_stream, settings.node.as_str());
         let mut cause = None;
         loop {
@@ -87,11 +85,30 @@ impl ControlOperation {
                 request.refresh().await;
             }
 
-            if !self.wait_for_next_status(start + timeout).await {
+            if !self.wait_for_next_status(deadline).await {
                 request.withdraw().await;
                 return Err(timeout_fault(&settings, &lease_stream, timeout, cause).await);
             }
         }
+    }
+
+    /// Prepares the stop of NimsForest on `holder`, whose input stays paused until the returned request is dropped.
+    async fn prepare_holder(
+        &mut self,
+        holder: &str,
+        request: Promote,
+    ) -> Result<Option<DrainRequest>, Fault> {
+        let Promote { wait, accept_data_loss } = request;
+
+        // The switchover restarts the holder's server. The `engine` step prepares the restart of this node's.
+        match self.prepare_restart(holder, wait).await {
+            Err(fault) if accept_data_loss => self.note(format!("switching over anyway: {}", fault.message)),
+            result => result
+                .map_err(|fault| fault.with_remedy("fix the reported cause, or add --accept-data-loss"))?,
+        }
+
+        self.drain_nimsforest(holder, RestartOptions { wait, accept_data_loss, ..RestartOptions::default() })
+            .await
     }
 }
 

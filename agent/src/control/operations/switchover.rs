@@ -13,14 +13,13 @@ use super::ControlOperation;
 use crate::config::AgentSettings;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
-use crate::node::nimsforest::relay::NIMSFOREST_DRAIN_TIMEOUT;
 
 /// Interval between queries of the successor's health, which this node's status does not show.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for moving NimsForest to another node, which normally takes five to six seconds once NimsForest is idle. If
-/// it fails, NimsForest is restarted on this node.
-const SWITCHOVER_TIMEOUT: Duration = NIMSFOREST_DRAIN_TIMEOUT.saturating_add(Duration::from_secs(45));
+/// Timeout for moving an idle NimsForest to another node, which normally takes a few seconds. If it fails, NimsForest is
+/// restarted on this node.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(105);
 /// Maximum wait for a node that can take over NimsForest. A replica is briefly not current after it has moved or its
 /// server was busy.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,9 +33,7 @@ impl ControlOperation {
             return false;
         };
 
-        self.note(format!(
-            "moving NimsForest to {successor} first; it will be unavailable for a few seconds"
-        ));
+        self.note(format!("moving NimsForest to {successor} first"));
         let deadline = Instant::now() + timeout.min(SWITCHOVER_TIMEOUT);
         let mut request = NimsforestSwitchoverRequest::new(&lease_stream, &successor);
         let poller = Poller::with_deadline(deadline, SUCCESSOR_POLL_INTERVAL);

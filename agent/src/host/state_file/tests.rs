@@ -7,6 +7,7 @@ use crate::membership::join_marker::MetaGroupJoinProgress;
 use crate::membership::leave::request::NodeLeaveRequest;
 use crate::membership::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
 use crate::membership::store_identity::ExpectedStoreIdentity;
+use crate::nimsforest::lost_work::LostWorkWarning;
 use crate::servers::engine::downgrade_guard::StoreWriterVersions;
 use crate::servers::engine::launch_digest;
 use crate::servers::engine::nimsforest::standby::ReportedEmbeddedNatsVersion;
@@ -43,6 +44,7 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
         "cluster.json",
         r#"{"bootstrap_id":"NKhIHEz8XFfU","phase":"member"}"#,
     );
+    assert_round_trip::<LostWorkWarning>("lost-work.json", r#"{"message":"NimsForest was stopped"}"#);
     assert_round_trip::<MemoryStreamDemand>("memory-streams.json", r#"{"bytes":16777216}"#);
     assert_round_trip::<ExpectedStoreIdentity>(
         "store.json",

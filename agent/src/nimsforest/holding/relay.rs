@@ -1,7 +1,7 @@
 //! The task that releases held messages to a serving NimsForest, drains it before a planned stop, and measures the age
 //! of the oldest held message on every node.
 //!
-//! It releases messages only through NimsForest's own server, and never after a drain has been requested.
+//! It releases messages only through NimsForest's own server, and never during a drain.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,21 +11,21 @@ use forest_basics::wait::Poller;
 use forest_core::nats::monitor::StreamState;
 use forest_jetstream::api::node_tag;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
+use forest_jetstream::error::{NatsRequestErrorCause, NatsResult};
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::transfer::MessageTransfer;
 use super::{RETRY_INTERVAL, ensure_stream, request};
 use crate::config::AgentSettings;
-use crate::nimsforest::drain::{self, NimsforestDrainError, NimsforestInput};
+use crate::nimsforest::drain::before_stop::drain_while_requested;
 use crate::nimsforest::streams::{STORED_NOTICE_SUBJECTS, holding_stream_config};
-use crate::nimsforest::watchdog::wait_for;
-use crate::node::nimsforest::relay::{HeldMessageRelayHandle, NIMSFOREST_DRAIN_TIMEOUT};
+use crate::node::nimsforest::drain::NimsforestDrainHandle;
+use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::{ClientProxyTarget, NodeStatus, ObservedNodeState};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::stream_names::{
@@ -80,47 +80,36 @@ struct HeldMessageRelay {
     observed: watch::Receiver<ObservedNodeState>,
     status_updates: watch::Receiver<Arc<NodeStatus>>,
     handle: HeldMessageRelayHandle,
+    drain: NimsforestDrainHandle,
     cached_client: CachedNatsClient,
 }
 
-/// Runs the relay for the lifetime of the agent. Returns immediately unless the engine has a standby server. `events`
-/// receives messages for the event log.
+/// Runs the relay for the lifetime of the agent. Returns immediately unless the engine has a standby server.
 pub async fn run_relay(
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
     status_updates: watch::Receiver<Arc<NodeStatus>>,
-    events: mpsc::UnboundedSender<String>,
 ) {
     if !EngineProperties::of(&settings).has_standby_server {
         return;
     }
 
     let handle = observed.borrow().nimsforest.relay.clone();
+    let drain = observed.borrow().nimsforest.drain.clone();
     let mut relay = HeldMessageRelay {
         settings: Arc::clone(&settings),
         observed,
         status_updates,
         handle,
+        drain,
         cached_client: CachedNatsClient::default(),
     };
 
     let retry = Poller::without_timeout(RETRY_INTERVAL);
     let mut last_error = None;
     loop {
-        if let Some(pid) = relay.handle.pending_drain() {
-            if let Err(err) = relay.drain(pid).await {
-                let message =
-                    format!("stopping NimsForest (pid {pid}), which may lose work in progress: {err}");
-                tracing::warn!("{message}");
-                // Sending fails only while the agent shuts down.
-                let _ = events.send(message);
-
-                // Without responses from its streams, nothing shows that NimsForest had any work.
-                if matches!(err, NimsforestDrainError::StillWorking(_)) {
-                    relay.handle.record_interrupted_work(Instant::now());
-                }
-            }
-            relay.handle.complete_drain(pid);
+        if let Some(pid) = relay.drain.draining_pid() {
+            drain_while_requested(&relay.observed, pid).await;
         } else if let Some(target) = relay.release_target() {
             if let Err(err) = relay.release_messages(target).await {
                 if last_error.as_ref() != Some(&err) {
@@ -139,7 +128,7 @@ impl HeldMessageRelay {
     /// Returns the NimsForest process that should receive the held messages now.
     fn release_target(&self) -> Option<ClientProxyTarget> {
         let target = self.status_updates.borrow().proxy_target;
-        target.filter(|target| !self.handle.is_drain_requested(target.pid))
+        target.filter(|_| self.drain.draining_pid().is_none())
     }
 
     /// Waits until a drain is pending or the release target differs from `current`.
@@ -155,7 +144,7 @@ impl HeldMessageRelay {
         };
         tokio::select! {
             () = target_changed => {}
-            () = self.handle.wait_for_pending_drain() => {}
+            () = self.drain.wait_for_draining_pid(|pid| pid.is_some()) => {}
         }
     }
 
@@ -202,7 +191,7 @@ impl HeldMessageRelay {
 
         let mut built_in_queues = BUILT_IN_SUBJECTS.map(HeldMessageQueue::new);
         let mut whole_queue = HeldMessageQueue::new(RIVER_SUBJECTS);
-        while self.release_target() == Some(target) && self.handle.pending_drain().is_none() {
+        while self.release_target() == Some(target) {
             // The count below covers every message that has been announced so far.
             while notices.next().now_or_never().flatten().is_some() {}
             let held_count = self.observe_held(&nats).await?;
@@ -231,27 +220,6 @@ impl HeldMessageRelay {
         Ok(())
     }
 
-    /// Waits until the NimsForest process `pid` is idle or has exited. One that never served has no work to finish.
-    async fn drain(&self, pid: u32) -> Result<(), NimsforestDrainError> {
-        let mut observed = self.observed.clone();
-        let is_serving = |observed: &ObservedNodeState| {
-            observed.nimsforest.runs.serving_pid() == Some(pid) && observed.engine.pid() == Some(pid)
-        };
-
-        let until_idle = async {
-            let poller = Poller::new(drain::UNRESPONSIVE_TIMEOUT, RETRY_INTERVAL);
-            let address = poller.until(|| async { self.client_address(pid) }).await;
-            let mut input = NimsforestInput::new(address.map_err(NimsforestDrainError::Unresponsive)?);
-            input.pause_until_idle(NIMSFOREST_DRAIN_TIMEOUT).await
-        };
-
-        tokio::select! {
-            biased;
-            () = wait_for(&mut observed, |observed| !is_serving(observed)) => Ok(()),
-            result = until_idle => result,
-        }
-    }
-
     /// Returns the placement tags that select NimsForest's own server, which has no tag itself.
     fn tags_excluding_other_nodes(&self) -> Vec<String> {
         let nodes = self.observed.borrow().share.peers().node_ids();
@@ -264,12 +232,5 @@ impl HeldMessageRelay {
         let runs = &observed.nimsforest.runs;
         runs.serving_pid() == Some(pid)
             && runs.startup().is_some_and(|startup| startup.runtime_failure.is_none())
-    }
-
-    fn client_address(&self, pid: u32) -> NatsResult<SocketAddr> {
-        let target = self.status_updates.borrow().proxy_target.filter(|target| target.pid == pid);
-        let no_port =
-            || NatsServerRequestError::new("failed to connect to NimsForest", "its port is unknown");
-        Ok(target.ok_or_else(no_port)?.address)
     }
 }

@@ -19,10 +19,13 @@ use crate::config::AgentSettings;
 use crate::host::state_file::StateFileKind;
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::node::ObservedNodeState;
+use crate::servers::engine::nimsforest::logged_work::busy_components;
 
 /// Interval between checks whether a renewal is due, and between attempts after one has failed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of components that a lease names. The names come from the log, and must not make a write too large.
+const MAX_BUSY_COMPONENTS: usize = 8;
 
 /// The fields of the [`LeaderLease`] that the holder may change with a renewal.
 #[derive(Debug, Clone)]
@@ -30,6 +33,15 @@ struct LeaseRenewalFields {
     failover_disabled: bool,
     requested_meta_leader: String,
     is_starting: bool,
+}
+
+/// The reason why a node releases the lease.
+#[derive(Debug)]
+pub enum LeaseReleaseCause {
+    /// NimsForest moves, and this node keeps running.
+    Switchover,
+    /// The agent shuts down. It has `discarded` the work of these components, and cannot report that itself.
+    Shutdown { discarded: Vec<String> },
 }
 
 /// Owns this node's [`LeaderLeaseTracker`], and keeps it in step with the lease stream and with the persisted copy.
@@ -109,7 +121,8 @@ impl LeaderLeaseKeeper {
                 && let Ok(nats) = cached_client.get_or_connect(address, None, CONNECT_TIMEOUT).await
             {
                 let lease_stream = LeaderLeaseStreamClient::new(nats);
-                if !self.renew(&lease_stream).await {
+                let busy = busy_components(&observed.borrow().nimsforest.work.logged());
+                if !self.renew(&lease_stream, busy).await {
                     // An earlier renewal may have been written without an acknowledgement.
                     self.read(&lease_stream).await;
                 }
@@ -134,14 +147,16 @@ impl LeaderLeaseKeeper {
     }
 
     /// Writes a renewal. Returns whether it was acknowledged.
-    async fn renew(&self, lease_stream: &LeaderLeaseStreamClient) -> bool {
+    async fn renew(&self, lease_stream: &LeaderLeaseStreamClient, mut busy_components: Vec<String>) -> bool {
+        busy_components.truncate(MAX_BUSY_COMPONENTS);
+
         let _guard = self.request_lock.lock().await;
         let LeaseRenewalFields { failover_disabled, requested_meta_leader, is_starting } =
             self.renewal_fields.borrow().clone();
         let renewal =
             self.update(|tracker| tracker.prepare_renewal(failover_disabled, SystemClock.boottime()));
         let Some(LeaseWrite { lease, expected_sequence }) = renewal else { return false };
-        let lease = LeaderLease { is_starting, requested_meta_leader, ..lease };
+        let lease = LeaderLease { is_starting, requested_meta_leader, busy_components, ..lease };
         self.write(lease_stream, &lease, expected_sequence).await.unwrap_or(false)
     }
 
@@ -180,7 +195,7 @@ impl LeaderLeaseKeeper {
         &self,
         lease_stream: &LeaderLeaseStreamClient,
         successor: &str,
-        released_for_shutdown: bool,
+        cause: LeaseReleaseCause,
     ) -> NatsResult<()> {
         let _guard = self.request_lock.lock().await;
         let Some(LeaseWrite { lease, expected_sequence }) =
@@ -188,7 +203,13 @@ impl LeaderLeaseKeeper {
         else {
             return Ok(());
         };
-        let lease = LeaderLease { released_for_shutdown, ..lease };
+        let lease = match cause {
+            LeaseReleaseCause::Switchover => lease,
+            LeaseReleaseCause::Shutdown { mut discarded } => {
+                discarded.truncate(MAX_BUSY_COMPONENTS);
+                LeaderLease { released_for_shutdown: true, busy_components: discarded, ..lease }
+            }
+        };
         if self.write(lease_stream, &lease, expected_sequence).await? {
             tracing::info!(successor, "released the leader lease");
         }

@@ -281,7 +281,10 @@ impl<'a> NodeTurn<'a> {
             });
         let is_harmful = match error.reason {
             Reason::GateFailed => true,
-            Reason::SshFailed | Reason::ReplicasBehind | Reason::EngineRestartNeeded => false,
+            Reason::SshFailed
+            | Reason::ReplicasBehind
+            | Reason::EngineRestartNeeded
+            | Reason::NimsforestBusy => false,
             _ => !has_kept_running,
         };
         Err(if is_harmful { OperationError::Harmful(error) } else { OperationError::Interrupted(error) })

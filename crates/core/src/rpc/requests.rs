@@ -20,7 +20,8 @@ use crate::streams::declared::RemovedDeclaration;
 /// The options for restarting a node's engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartOptions {
-    /// Maximum time for each stage: moving memory streams, starting the engine, and catching up.
+    /// Maximum time for each stage: moving memory streams, NimsForest's work without progress, starting the engine, and
+    /// catching up.
     pub wait: Duration,
     /// Whether to proceed even if data would be lost or the streams cannot be read.
     pub accept_data_loss: bool,
@@ -139,8 +140,11 @@ pub struct CheckOptions(pub ServerConfig);
 /// Moves NimsForest to the node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Promote {
-    /// Maximum time until NimsForest runs there.
+    /// Maximum time for each stage: NimsForest's work without progress, and its start on the node.
     pub wait: Duration,
+    /// Whether to stop NimsForest even if it has not finished its work by then, or its memory streams cannot move.
+    #[serde(default)]
+    pub accept_data_loss: bool,
 }
 
 /// Moves the node's data to the other nodes, and takes it out of its forest. A refusal is an error.

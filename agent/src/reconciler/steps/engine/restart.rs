@@ -22,6 +22,7 @@ use crate::host::state_file::StateFileKind;
 use crate::membership::gate::NodeGate;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
+use crate::nimsforest::planned_stop;
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
 use crate::reconciler::steps::blocking::run_blocking;
 use crate::servers::engine::config_files::staged_path;
@@ -141,8 +142,11 @@ impl EngineReconcileStep {
                     EngineRestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
                 let file = RestartRequestFile::new(&self.settings);
                 run_blocking(move || file.write(&restart)).await?;
-                if observed.nimsforest.runs.pid() == Some(pid) {
-                    observed.nimsforest.relay.drain(pid).await;
+                if let Some(restarts) = &self.restarts
+                    && observed.nimsforest.runs.pid() == Some(pid)
+                {
+                    // The command that has requested the restart has waited for NimsForest already.
+                    planned_stop::prepare_urgent_stop(&restarts.streams.observed, pid).await;
                 }
                 self.request_run(ChildProcessControlRequest::ExpectExit { pid });
                 self.stop_process(pid, observed.engine.runs_generated_config(&self.settings)).await;

@@ -33,10 +33,9 @@ use crate::host::panics::{reload_after_panic, watch_panics};
 use crate::host::state_file::{StateFileKind, format};
 use crate::logging;
 use crate::membership::store_identity;
-use crate::nimsforest::proxy::{NimsforestClientTcpProxy, ProxyPortReleaseHandle};
+use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::sync_after_shutdown;
-use crate::nimsforest::webhooks::NimsforestWebhookRelay;
 use crate::nimsforest::{output_leaders, planned_stop};
 use crate::node::nimsforest::drain::DrainLimits;
 use crate::node::nimsforest::role::FailoverStatusReceiver;
@@ -173,11 +172,10 @@ async fn serve(
 
     // The node's state. The reconciler publishes it, and every service reads it.
     let cache = RegistryCache::new(&settings);
-    let (webhooks, webhook_port) = NimsforestWebhookRelay::new();
     let status = ServiceStatusSenders::default();
     let outputs = ReconcilerOutputs {
         status_updates: watch::Sender::new(Arc::new(initial_node_status(&settings, &status))),
-        observed: watch::Sender::new(initial_observed_state(&settings, &cache, &status, &webhooks)),
+        observed: watch::Sender::new(initial_observed_state(&settings, &cache, &status)),
         engine_pid: watch::Sender::new(None),
     };
     let (mut services, background_events) = Services::new(&settings, &outputs);
@@ -188,8 +186,8 @@ async fn serve(
 
     // The servers, and the proxies that hold their ports.
     let versions = BinaryVersionCache::default();
-    let proxy = services.start_proxies(webhooks)?;
-    let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref(), webhook_port);
+    let proxy = services.start_proxies()?;
+    let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref());
 
     // The monitoring of this node and its forest.
     let probe_results = services.start_probes(&outputs, &children, proxy.as_ref(), status.digests);
@@ -314,6 +312,10 @@ async fn prepare_stop(
     if let Some(pid) = remaining_pid {
         planned_stop::prepare_urgent_stop(&observed, pid).await;
     }
+    let engine_pid = observed.borrow().engine.pid();
+    if let Some(pid) = engine_pid {
+        planned_stop::hold_webhooks_until_exit(&nimsforest.webhooks, pid).await;
+    }
 }
 
 /// Starts the supervisors of the child processes, each with its checks before a start.
@@ -322,10 +324,8 @@ fn start_supervisors(
     factory: &SupervisorFactory,
     versions: &BinaryVersionCache,
     proxy: Option<&NimsforestClientTcpProxy>,
-    webhook_port: ProxyPortReleaseHandle,
 ) -> ChildSupervisors {
-    let mut engine_hook = store_identity::engine_pre_start_hook(settings, versions)
-        .preceded_by(move || webhook_port.release_blocking());
+    let mut engine_hook = store_identity::engine_pre_start_hook(settings, versions);
     if let Some(proxy) = proxy {
         // The new engine may need to listen on the proxy's port itself.
         let release = proxy.release_handle();
@@ -363,13 +363,11 @@ fn initial_observed_state(
     settings: &AgentSettings,
     cache: &RegistryCache,
     status: &ServiceStatusSenders,
-    webhooks: &NimsforestWebhookRelay,
 ) -> ObservedNodeState {
     let mut observed =
         ObservedNodeState { share: restore_cached_share(settings, cache), ..ObservedNodeState::default() };
     observed.network.firewall_start_blocker = steps::initial_firewall_start_blocker(settings);
     observed.nimsforest.failover_status = FailoverStatusReceiver(status.failover.subscribe());
-    observed.nimsforest.webhook_fault = Some(webhooks.fault());
     observed
 }
 

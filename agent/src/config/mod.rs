@@ -12,7 +12,7 @@ mod share;
 mod validate;
 mod value;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::Secret;
 use forest_core::nats::jetstream_config::JetStreamSection;
 use forest_core::signed_document::OperatorPins;
+use forest_core::spec::NIMSFOREST_OWN_WEBHOOK_PORT;
 use forest_core::spec::ServerOptions;
 use forest_host::share::ShareSettings;
 use ipnet::IpNet;
@@ -115,6 +116,15 @@ impl AgentSettings {
             client: SocketAddr::new(self.listen.client.ip(), 4223),
             cluster: SocketAddr::new(self.listen.cluster.ip(), 6223),
         })
+    }
+
+    /// Returns the loopback address on which NimsForest gets webhooks from the agent. The nodes of a local forest differ in
+    /// their loopback addresses.
+    #[must_use]
+    pub fn nimsforest_webhook_listen(&self) -> SocketAddr {
+        let client = self.listen.client.ip();
+        let ip = if client.is_loopback() { client } else { Ipv4Addr::LOCALHOST.into() };
+        SocketAddr::new(ip, NIMSFOREST_OWN_WEBHOOK_PORT)
     }
 
     /// Returns the ingress server's configured listen addresses, or its default ports on the host of `listen.cluster`.

@@ -8,7 +8,7 @@ use super::AgentSettings;
 
 /// NimsForest's monitoring and cluster ports, which it binds on all addresses.
 const WILDCARD_PORTS: [(&str, u16); 2] = [("listen.monitor", 8222), ("listen.cluster", 6222)];
-/// The loopback ports that NimsForest opens when it has a forest.yaml, each with the variable that overrides it.
+/// The loopback ports that are opened when NimsForest has a forest.yaml, each with the variable that overrides it.
 const LOOPBACK_PORTS: [(&str, u16); 2] = [("NIMSFOREST_API", 8080), ("NIMSFOREST_WEBHOOK_ADDR", 8081)];
 const FOREST_CONFIG_VAR: &str = "FOREST_CONFIG";
 
@@ -33,7 +33,9 @@ pub(super) fn check_nimsforest_ports(
     let loopback = LOOPBACK_PORTS.into_iter().filter(|(name, _)| uses_default_port(name));
     let loopback = loopback.map(|(_, port)| (None, SocketAddr::from((Ipv4Addr::LOCALHOST, port))));
 
-    for (owner_key, reserved) in wildcard.into_iter().chain(loopback) {
+    let own_webhooks = (None, settings.nimsforest_webhook_listen());
+
+    for (owner_key, reserved) in wildcard.into_iter().chain(loopback).chain([own_webhooks]) {
         let conflicts = |(name, address): &&(&str, SocketAddr)| {
             Some(*name) != owner_key && addresses_conflict(*address, reserved)
         };

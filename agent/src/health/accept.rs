@@ -1,11 +1,11 @@
 //! Accept loop of the health port, which serves only HTTP/1. It limits the number of connections and times out idle
 //! ones, so that no traffic can exhaust the memory or descriptors that the agent needs. The agent's other public ports
-//! share the loop and its limits.
+//! share the loop.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use axum::Router;
@@ -59,7 +59,7 @@ impl HealthListenerLimits {
 }
 
 /// Returns the number of file descriptors that this process may open.
-pub fn descriptor_limit() -> u64 {
+pub(super) fn descriptor_limit() -> u64 {
     // `None` means unlimited.
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
@@ -73,13 +73,14 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
-/// Serves `app` on another port with the health port's limits and timeouts, but without TLS. Dropping the future closes
-/// all connections.
-pub async fn serve_plain_http(listener: TcpListener, app: Router) -> Infallible {
-    let mut limits = HealthListenerLimits::for_process();
-    // Every client of a TLS port arrives from this address, and that port has limited each of them already.
-    limits.connections.proxy = Some(Ipv4Addr::LOCALHOST.into());
-    accept(listener, app, None::<TlsAcceptorCache>, limits).await
+/// Serves `app` on one connection to another port, which has no TLS.
+pub async fn serve_plain_connection(
+    stream: TcpStream,
+    peer: SocketAddr,
+    app: Router,
+    timeouts: ConnTimeouts,
+) {
+    serve_connection(stream, peer, app, None, timeouts).await;
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.

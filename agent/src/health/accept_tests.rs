@@ -1,3 +1,5 @@
+use std::net::Ipv4Addr;
+
 use axum::routing::get;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_core::keys::NodeKey;
@@ -33,10 +35,8 @@ impl HealthPortTestServer {
         let address = listener.local_addr().unwrap();
         let app = Router::new()
             .route("/", get(async |ConnectInfo(from): ConnectInfo<SocketAddr>| from.to_string()));
-        let limits = HealthListenerLimits {
-            connections: ConnLimits { max_total, max_per_address, proxy: None },
-            timeouts,
-        };
+        let limits =
+            HealthListenerLimits { connections: ConnLimits { max_total, max_per_address }, timeouts };
         let tls = TlsAcceptorCache::new("n1".parse().unwrap(), move || key.borrow().clone());
         Self { address, task: tokio::spawn(accept(listener, app, tls, limits)) }
     }
@@ -185,22 +185,4 @@ fn health_port_connection_limit_leaves_half_of_the_file_descriptors_free() {
         |descriptors| HealthListenerLimits::for_descriptor_limit(descriptors).connections.max_total;
     assert_eq!([65_536, 1024, 256, 64, 0].map(max_total_for), [256, 256, 128, 32, 1]);
     assert_eq!(max_total_for(u64::MAX), 256);
-}
-
-#[tokio::test]
-async fn clients_behind_a_tls_port_do_not_share_the_limit_of_one_address() {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let app = Router::new().route("/", get(async || "hello"));
-    let server = HealthPortTestServer { address, task: tokio::spawn(serve_plain_http(listener, app)) };
-    let mut connections = Vec::new();
-    for _ in 0..40 {
-        connections.push(server.connect_from(1).await);
-    }
-
-    // Once the newest has its response, the server has admitted all of them.
-    for mut connection in connections.into_iter().rev() {
-        connection.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
-        assert!(read_until_closed(connection).await.ends_with("hello"));
-    }
 }

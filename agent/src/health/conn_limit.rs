@@ -9,26 +9,35 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::{IpAddr, Ipv6Addr};
 
+use super::accept::descriptor_limit;
+
 /// The limits on the open connections to one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnLimits {
     pub(super) max_total: usize,
     /// Maximum number of connections from one address.
     pub(super) max_per_address: usize,
-    /// An address that stands for many clients, so that only `max_total` limits it.
-    pub(super) proxy: Option<IpAddr>,
 }
 
 impl ConnLimits {
     /// Returns the limits of a port that has file descriptors for `affordable` connections.
     pub fn for_public_port(affordable: u64) -> Self {
         let affordable = usize::try_from(affordable).unwrap_or(usize::MAX);
-        Self { max_total: affordable.clamp(1, 256), max_per_address: 32, proxy: None }
+        Self { max_total: affordable.clamp(1, 256), max_per_address: 32 }
     }
 
-    /// Returns these limits with another maximum for one address.
-    pub fn with_max_per_address(self, max_per_address: usize) -> Self {
-        Self { max_per_address, ..self }
+    /// Returns the limits of a TLS port or the webhook port. All requests of a sender wait during a switchover, and a
+    /// TLS port's clients share one address behind it, so there is no limit per address.
+    pub fn for_application_port() -> Self {
+        // A connection needs up to two descriptors, so a port takes at most an eighth of them.
+        let affordable = usize::try_from(descriptor_limit() / 16).unwrap_or(usize::MAX);
+        let max_total = affordable.clamp(1, 4096);
+        Self { max_total, max_per_address: max_total }
+    }
+
+    #[cfg(test)]
+    pub fn max_total(self) -> usize {
+        self.max_total
     }
 }
 
@@ -43,14 +52,14 @@ pub(super) struct ConnLimiter<K> {
 
 impl<K: Copy + PartialEq> ConnLimiter<K> {
     pub(super) fn new(limits: ConnLimits) -> Self {
-        Self { limits, connections: Vec::with_capacity(limits.max_total), networks: HashMap::new() }
+        Self { limits, connections: Vec::new(), networks: HashMap::new() }
     }
 
     /// Returns the connection that must be closed to make room for a new one from `ip`, if a limit is reached.
     pub(super) fn select_eviction(&self, ip: IpAddr) -> Option<K> {
         let ip = ip.to_canonical();
         let address_count = self.connections.iter().filter(|(_, other)| *other == ip).count();
-        let is_address_full = address_count >= self.limits.max_per_address && self.limits.proxy != Some(ip);
+        let is_address_full = address_count >= self.limits.max_per_address;
         if !is_address_full && self.connections.len() < self.limits.max_total {
             return None;
         }
@@ -99,7 +108,7 @@ mod tests {
     use super::*;
 
     fn limiter_with(max_total: usize, max_per_address: usize, sources: &[&str]) -> ConnLimiter<usize> {
-        let mut limiter = ConnLimiter::new(ConnLimits { max_total, max_per_address, proxy: None });
+        let mut limiter = ConnLimiter::new(ConnLimits { max_total, max_per_address });
         sources.iter().enumerate().for_each(|(n, ip)| limiter.insert(n, ip.parse().unwrap()));
         limiter
     }

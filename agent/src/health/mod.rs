@@ -20,10 +20,11 @@ mod server;
 mod timeout;
 mod tls;
 
-pub use accept::{accept_within_limits, descriptor_limit, listen, serve_plain_http};
+pub use accept::{accept_within_limits, listen, serve_plain_connection};
 pub use conn_limit::ConnLimits;
 pub use report::{HttpCallerTrustLevel, build_report, full_report, redact_peer_report};
 pub use server::{router, serve};
+pub use timeout::ConnTimeouts;
 pub use tls::TlsAcceptorCache;
 
 #[cfg(test)]

@@ -9,13 +9,13 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Timeouts of an HTTP connection to the health port.
+/// Timeouts of an HTTP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ConnTimeouts {
+pub struct ConnTimeouts {
     /// Maximum time from the first byte of a request to the first byte of its response.
-    pub(super) request: Duration,
+    pub request: Duration,
     /// Maximum time without activity while no request is pending.
-    pub(super) idle: Duration,
+    pub idle: Duration,
 }
 
 /// A stream whose reads and writes fail after a timeout.

@@ -6,13 +6,13 @@ pub mod role;
 pub mod runs;
 pub mod startup;
 pub mod store_sync;
+pub mod webhooks;
 pub mod work;
 
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use forest_basics::fault::Fault;
-use tokio::sync::watch;
+use forest_core::health::NimsforestStartResult;
 
 use crate::config::AgentSettings;
 use crate::node::nimsforest::drain::NimsforestDrainHandle;
@@ -20,6 +20,7 @@ use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver};
 use crate::node::nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
 use crate::node::nimsforest::store_sync::StoreSyncStatus;
+use crate::node::nimsforest::webhooks::WebhookHandle;
 use crate::node::nimsforest::work::NimsforestWorkHandle;
 use crate::node::{ObservedEngine, ObservedShare};
 use crate::servers::engine::EngineProperties;
@@ -39,8 +40,8 @@ pub struct ObservedNimsforest {
     pub work: NimsforestWorkHandle,
     /// Status of the task that syncs NimsForest's store.
     pub store_sync: StoreSyncStatus,
-    /// Receiver of the reason why this standby node cannot accept webhooks.
-    pub webhook_fault: Option<watch::Receiver<Option<Fault>>>,
+    /// Handle of the service that accepts and delivers webhooks.
+    pub webhooks: WebhookHandle,
 }
 
 impl ObservedNimsforest {
@@ -58,6 +59,15 @@ impl ObservedNimsforest {
             self.runs.record_probe(pid, result, now);
         }
         self.is_ready_if_active(settings, share, now)
+    }
+
+    /// Returns how NimsForest's start has ended. Its webhook sources have not started if the agent cannot listen for them.
+    #[must_use]
+    pub fn start_result(&self) -> Option<NimsforestStartResult> {
+        let result = self.runs.start_result()?;
+        let has_webhooks = self.runs.startup().is_some_and(|startup| startup.webhook_address.is_some());
+        let listen_fault = self.webhooks.listen_fault().filter(|_| has_webhooks);
+        Some(NimsforestStartResult { error: result.error.or(listen_fault.map(|fault| fault.message)) })
     }
 
     /// Returns the address at which the agent reaches the engine's server without the client proxy. Returns `None` while

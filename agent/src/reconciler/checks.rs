@@ -145,7 +145,7 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
             nimsforest.runs.unrecognized_version_fault(),
             log_warning,
             nimsforest::no_failover_fault(inputs),
-            nimsforest.webhook_fault.as_ref().and_then(|fault| fault.borrow().clone()),
+            nimsforest.webhooks.listen_fault(),
         ])
     };
 

@@ -149,7 +149,7 @@ impl NodeStatusPublisher {
                 jetstream: jetstream_usage(inputs),
                 applied_document: inputs.observed.applied_document(),
                 server_config: inputs.observed.server_config_progress(),
-                nimsforest_start: inputs.observed.nimsforest.runs.start_result(),
+                nimsforest_start: inputs.observed.nimsforest.start_result(),
                 nimsforest_drain: inputs.observed.nimsforest.drain.progress(),
                 oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
                 signed_document: inputs.observed.share.document.clone(),

@@ -4,7 +4,7 @@
 //!   client ── TLS ──► agent, `tls_port` ── TCP ──► application, 127.0.0.1:`port`
 //! ```
 //!
-//! Anyone may be able to connect, so each port has the health port's limits and a thread of its own, on which handshakes
+//! Anyone may be able to connect, so each port limits its connections and has a thread of its own, on which handshakes
 //! cannot delay the reconciler. The step `tls_ports` decides which ports are served.
 
 use std::io;
@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
-use crate::health::{ConnLimits, accept_within_limits, descriptor_limit};
+use crate::health::{ConnLimits, accept_within_limits};
 
 /// Maximum time from accepting a connection to the end of its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,8 +34,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time in which a connection passes no byte in either direction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A further connection cuts off an older one. Telegram opens up to 40 by default (`max_connections` of `setWebhook`).
-const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
 /// Size of the buffer for each direction, which is the most that a TLS record holds.
 const BUFFER_BYTES: usize = 16 << 10;
 
@@ -105,10 +103,7 @@ async fn serve_port(listener: std::net::TcpListener, handler: watch::Receiver<Ar
         }
     };
 
-    // A connection needs two descriptors, so a port takes at most an eighth of them.
-    let limits = ConnLimits::for_public_port(descriptor_limit() / 16)
-        .with_max_per_address(MAX_CONNECTIONS_PER_ADDRESS);
-    match accept_within_limits(listener, limits, serve).await {}
+    match accept_within_limits(listener, ConnLimits::for_application_port(), serve).await {}
 }
 
 /// Serves the connections that arrive while one configuration is current.

@@ -84,13 +84,16 @@ async fn new_certificate_is_served_without_closing_a_connection() {
 }
 
 #[tokio::test]
-async fn address_at_its_limit_on_a_tls_port_loses_its_oldest_connection() {
+async fn one_address_may_take_all_connections_of_a_tls_port() {
     let fixture = ProxyFixture::start();
+    // An ordinary user's limit of 1,024 descriptors would allow only 64 connections.
+    let count = ConnLimits::for_application_port().max_total().min(100);
 
-    let mut connections: Vec<_> = (0..=64).map(|_| fixture.connect(&fixture.proxy.config())).collect();
+    let mut connections: Vec<_> = (0..count).map(|_| fixture.connect(&fixture.proxy.config())).collect();
 
-    connections[0].exchange().unwrap_err();
-    connections[1].exchange().unwrap();
+    for connection in &mut connections {
+        connection.exchange().unwrap();
+    }
 }
 
 #[tokio::test]

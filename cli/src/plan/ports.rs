@@ -1,7 +1,7 @@
 //! Checks the spec's `ports` against the engine and the provider, which a spec file does not have to name.
 
 use forest_basics::binary::EngineKind;
-use forest_core::spec::{MachineProviderKind, NimsforestHttpPorts};
+use forest_core::spec::{MachineProviderKind, NIMSFOREST_WEBHOOK_VARIABLE, NimsforestHttpPorts};
 
 use crate::error::CliError;
 use crate::plan::Planner;
@@ -57,7 +57,7 @@ impl Planner<'_> {
             return;
         };
 
-        if entry.tls_port.is_none() && !document.has_engine_variable("NIMSFOREST_WEBHOOK_ADDR") {
+        if entry.tls_port.is_none() && !document.has_engine_variable(NIMSFOREST_WEBHOOK_VARIABLE) {
             self.note(format!(
                 "NimsForest accepts webhooks only on 127.0.0.1; set ports.{name}.tls_port, or for plain HTTP export \
                  NIMSFOREST_WEBHOOK_ADDR='[::]:{port}' and list that variable in engine.env"

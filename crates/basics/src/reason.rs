@@ -472,8 +472,8 @@ reasons! {
          `morpheus apply -f FILE`; if the node has its own files, run `sudo forest-agent restart` there";
     /// Another process uses the port for NimsForest's webhooks or its management API.
     NimsforestPortTaken = "nimsforest_port_taken",
-        "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port, then run `morpheus \
-         node restart FOREST` (on a single node, `sudo forest-agent restart`)";
+        "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port (8225 cannot be changed), \
+         then run `morpheus node restart FOREST` (on a single node, `sudo forest-agent restart`)";
     /// A write of NimsForest to HUMUS or KV_SOIL got no response. NimsForest does not repeat it, so a task may be missing.
     NimsforestWriteLost = "nimsforest_write_lost",
         "find the event in the engine's log, and send it again if SOIL lacks its result; the warning ends a minute after \

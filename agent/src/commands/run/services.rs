@@ -27,7 +27,7 @@ use crate::nimsforest::lease::keeper::LeaderLeaseKeeper;
 use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::run_store_sync;
-use crate::nimsforest::webhooks::NimsforestWebhookRelay;
+use crate::nimsforest::webhooks::WebhookService;
 use crate::nimsforest::{controller, lost_work};
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{
@@ -100,16 +100,14 @@ impl Services {
         self.graceful_tasks.spawn(writer);
     }
 
-    /// Starts the relay of `webhooks`, and the client proxy unless the engine listens on `listen.client` itself.
-    pub(super) fn start_proxies(
-        &mut self,
-        webhooks: NimsforestWebhookRelay,
-    ) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
-        self.spawn(webhooks.run(
-            Arc::clone(&self.settings),
-            self.observed.clone(),
-            self.status_updates.clone(),
-        ));
+    /// Starts the webhook service, and the client proxy unless the engine listens on `listen.client` itself.
+    pub(super) fn start_proxies(&mut self) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
+        let webhooks = WebhookService {
+            settings: Arc::clone(&self.settings),
+            observed: self.observed.clone(),
+            status_updates: self.status_updates.clone(),
+        };
+        self.spawn(webhooks.run());
 
         if EngineProperties::of(&self.settings).has_fixed_client_port {
             return Ok(None);

@@ -2,7 +2,7 @@
 //!
 //! A starting NimsForest consumes and acknowledges the messages in `RIVER` before the components that handle them are
 //! listening. This module keeps the backlog and the messages of NATS clients out of `RIVER` at that time. It cannot hold
-//! back what NimsForest's own sources publish, such as a webhook that is sent to the starting node.
+//! back what NimsForest's own sources publish, such as its timers.
 //!
 //! ```text
 //!   clients of a standby server ── subject mapping ──► held.new.river.> ──┐

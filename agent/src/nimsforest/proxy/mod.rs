@@ -39,7 +39,7 @@ pub struct NimsforestClientTcpProxy {
 
 /// Handle for making the proxy release its port.
 #[derive(Debug, Clone)]
-pub struct ProxyPortReleaseHandle(pub(super) mpsc::UnboundedSender<oneshot::Sender<()>>);
+pub struct ProxyPortReleaseHandle(mpsc::UnboundedSender<oneshot::Sender<()>>);
 
 impl NimsforestClientTcpProxy {
     /// Starts the proxy thread, which relays from `listen` to NimsForest's most recently observed client address until

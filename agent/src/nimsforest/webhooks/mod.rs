@@ -1,15 +1,21 @@
-//! Passes webhooks from every node to the active one. Only NimsForest can check a webhook's signature, and only the
-//! active node runs it.
+//! Passes webhooks from every node, including the active one, to NimsForest. Only NimsForest can check a webhook's
+//! signature, and only the active node runs it.
 //!
 //! ```text
-//!   sender ──► standby node: agent ──► NATS request ──► active node: agent ──► NimsForest's webhook port
+//!   sender ──► any node's agent ──► NATS request ──► the active node's agent ──► NimsForest's loopback port
+//!              `forward`            `message`        `deliver`
 //! ```
 //!
-//! The request travels over the cluster's routes, so it needs no further port and no knowledge of which node is active.
-//! A standby node listens where NimsForest would, and closes that port before any engine process starts. The sender gets
-//! a success status only from NimsForest itself.
+//! The request travels over the cluster's routes, so it needs no further port and no knowledge of which node is active. It
+//! waits in memory while no NimsForest is operational. Nothing is stored, the sender gets a success status only from
+//! NimsForest itself, and a request that may have reached NimsForest is never sent again.
+//!
+//! The service has its own thread, so that no sender can delay the renewal of the leader lease.
 
-mod relay;
+mod budget;
+mod deliver;
+mod forward;
+mod message;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -19,199 +25,164 @@ use std::time::Duration;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::health::NimsforestRole;
-use tokio::sync::{mpsc, oneshot, watch};
+use forest_core::spec::NIMSFOREST_WEBHOOK_VARIABLE;
+use forest_host::own_thread::run_on_own_thread;
+use tokio::sync::watch;
 
-use super::proxy::ProxyPortReleaseHandle;
+use super::watchdog::wait_for;
 use crate::config::AgentSettings;
-use crate::health;
+use crate::health::{self, ConnLimits, ConnTimeouts};
 use crate::node::nimsforest::startup::parse_go_listen_address;
+use crate::node::nimsforest::webhooks::WebhookHandle;
 use crate::node::{NodeStatus, ObservedNodeState};
 use crate::servers::engine::nimsforest::watched_subjects::DEFAULT_CONFIG_PATHS;
 use crate::servers::engine::{EngineProperties, launch_options};
 
-const ADDRESS_VARIABLE: &str = "NIMSFOREST_WEBHOOK_ADDR";
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8081";
+const TIMEOUTS: ConnTimeouts =
+    ConnTimeouts { request: forward::REQUEST_TIMEOUT, idle: Duration::from_secs(30) };
 
-/// This node's part in passing on webhooks.
+/// The service that accepts this node's webhooks, and delivers those of all nodes while NimsForest runs here.
+#[derive(Clone)]
+pub struct WebhookService {
+    pub settings: Arc<AgentSettings>,
+    pub observed: watch::Receiver<ObservedNodeState>,
+    pub status_updates: watch::Receiver<Arc<NodeStatus>>,
+}
+
+/// The addresses of an operational NimsForest on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WebhookRelayDuty {
-    Idle,
-    /// Accept webhooks for as long as the standby server with this pid runs.
-    Accept {
-        standby_pid: u32,
-    },
-    /// Receive the webhooks of other nodes through the server at `server`, and send them to NimsForest at `webhooks`.
-    Deliver {
-        server: SocketAddr,
-        webhooks: SocketAddr,
-    },
+struct DeliveryTarget {
+    server: SocketAddr,
+    webhooks: SocketAddr,
 }
 
-/// The task that passes webhooks between nodes.
-#[derive(Debug)]
-pub struct NimsforestWebhookRelay {
-    release_requests: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
-    fault: watch::Sender<Option<Fault>>,
-}
-
-impl NimsforestWebhookRelay {
-    /// Creates the relay, and the handle that makes it close its port until another standby server runs.
-    pub fn new() -> (Self, ProxyPortReleaseHandle) {
-        let (release_tx, release_requests) = mpsc::unbounded_channel();
-        (Self { release_requests, fault: watch::Sender::new(None) }, ProxyPortReleaseHandle(release_tx))
-    }
-
-    /// Returns a receiver of the reason why this standby node cannot accept webhooks.
-    pub fn fault(&self) -> watch::Receiver<Option<Fault>> {
-        self.fault.subscribe()
-    }
-
-    /// Runs the relay until the reconciler exits. It returns at once if the engine is not NimsForest.
-    pub async fn run(
-        mut self,
-        settings: Arc<AgentSettings>,
-        observed: watch::Receiver<ObservedNodeState>,
-        mut status_updates: watch::Receiver<Arc<NodeStatus>>,
-    ) {
-        if !EngineProperties::of(&settings).has_standby_server {
+impl WebhookService {
+    /// Runs the service until the future is dropped. It returns at once if the engine is not NimsForest.
+    pub async fn run(self) {
+        if !EngineProperties::of(&self.settings).has_standby_server {
             return;
         }
 
-        // The duty that ended with a release. A stale status may still ask for it.
-        let mut released = None;
+        let serve = move || {
+            let service = self.clone();
+            async move {
+                let handle = service.observed.borrow().nimsforest.webhooks.clone();
+                tokio::select! {
+                    never = service.accept_webhooks(&handle) => match never {},
+                    () = service.deliver_webhooks(&handle) => {}
+                }
+            }
+        };
+        run_on_own_thread("webhooks", serve).await;
+    }
+
+    /// Delivers webhooks whenever NimsForest is operational here. Returns when the reconciler exits.
+    async fn deliver_webhooks(&self, handle: &WebhookHandle) {
+        let mut status_updates = self.status_updates.clone();
         loop {
-            let node_status = Arc::clone(&status_updates.borrow_and_update());
-            let duty = current_duty(&node_status, &observed);
-            self.fault.send_replace(None);
-            let work = async {
-                match duty {
-                    WebhookRelayDuty::Accept { .. } if released != Some(duty) => {
-                        accept_webhooks(&settings, &observed, &self.fault).await
-                    }
-                    WebhookRelayDuty::Deliver { server, webhooks } => relay::deliver(server, webhooks).await,
-                    _ => std::future::pending().await,
+            let target = self.delivery_target();
+            let deliver = async {
+                match target {
+                    Some(target) => deliver::deliver(target.server, target.webhooks, handle).await,
+                    None => std::future::pending().await,
                 }
             };
-
-            // `select!` drops the work before it runs a branch, so the port is closed by then.
-            let request = tokio::select! {
-                never = work => match never {},
-                has_changed = wait_for_other_duty(&mut status_updates, &observed, duty) => {
-                    if !has_changed {
-                        return;
-                    }
-                    None
+            let target_changed = async {
+                while self.delivery_target() == target {
+                    status_updates.changed().await?;
                 }
-                Some(request) = self.release_requests.recv() => Some(request),
+                Ok::<_, watch::error::RecvError>(())
             };
 
-            if let Some(done) = request {
-                released = Some(duty);
-                // The requester may no longer be waiting.
-                let _ = done.send(());
+            tokio::select! {
+                never = deliver => match never {},
+                result = target_changed => if result.is_err() { return },
             }
         }
     }
-}
 
-fn current_duty(node_status: &NodeStatus, observed: &watch::Receiver<ObservedNodeState>) -> WebhookRelayDuty {
-    match (node_status.role, node_status.engine.pid) {
-        (NimsforestRole::Standby, Some(standby_pid)) => WebhookRelayDuty::Accept { standby_pid },
-        (NimsforestRole::Active, Some(pid)) => {
-            let observed = observed.borrow();
-            let runs = &observed.nimsforest.runs;
-            let startup = runs.startup().filter(|startup| runs.pid() == Some(pid) && startup.operational);
-            match (node_status.proxy_target, startup.and_then(|startup| startup.webhook_address)) {
-                (Some(target), Some(webhooks)) => {
-                    WebhookRelayDuty::Deliver { server: target.address, webhooks }
-                }
-                _ => WebhookRelayDuty::Idle,
-            }
-        }
-        _ => WebhookRelayDuty::Idle,
-    }
-}
-
-/// Waits until this node's duty is no longer `duty`. Returns `false` if the reconciler has exited.
-async fn wait_for_other_duty(
-    status_updates: &mut watch::Receiver<Arc<NodeStatus>>,
-    observed: &watch::Receiver<ObservedNodeState>,
-    duty: WebhookRelayDuty,
-) -> bool {
-    while status_updates.changed().await.is_ok() {
-        let node_status = Arc::clone(&status_updates.borrow_and_update());
-        if current_duty(&node_status, observed) != duty {
-            return true;
-        }
-    }
-    false
-}
-
-/// Listens on NimsForest's webhook address, and follows changes of the variable that sets it.
-async fn accept_webhooks(
-    settings: &Arc<AgentSettings>,
-    observed: &watch::Receiver<ObservedNodeState>,
-    fault: &watch::Sender<Option<Fault>>,
-) -> Infallible {
-    let interval = settings.poll_interval.max(Duration::from_secs(1));
-    let poller = Poller::without_timeout(interval);
-    loop {
-        let address = configured_address(settings, observed).await;
-        let listener = address.as_deref().map(bind).transpose();
-        fault.send_replace(listener.as_ref().err().cloned());
-        let Ok(Some(listener)) = listener else {
-            poller.pause().await;
-            continue;
-        };
-
-        let address_changed = async {
-            while poller.pause().await && configured_address(settings, observed).await == address {}
-        };
-        tokio::select! {
-            never = health::serve_plain_http(listener, relay::router(settings.listen.client)) => match never {},
-            () = address_changed => {}
-        }
-    }
-}
-
-fn bind(address: &str) -> Result<tokio::net::TcpListener, Fault> {
-    let fault = |cause: String| {
-        let summary = "this standby node cannot listen for webhooks";
-        Fault::new(Reason::NimsforestPortTaken, format!("{summary} on {address}: {cause}"))
-            .with_public_message(summary)
-    };
-    let parsed = parse_go_listen_address(address).ok_or_else(|| {
-        fault("it is not an IP address with a port".to_owned())
-            .with_remedy(format!("set {ADDRESS_VARIABLE} to an address such as :8081"))
-    })?;
-    health::listen(parsed).map_err(|err| fault(err.to_string()))
-}
-
-/// Returns the address on which NimsForest would listen for webhooks on this node, or `None` if it has no
-/// configuration file. The engine step reports variables that cannot be resolved.
-async fn configured_address(
-    settings: &Arc<AgentSettings>,
-    observed: &watch::Receiver<ObservedNodeState>,
-) -> Option<String> {
-    let settings = Arc::clone(settings);
-    let share = observed.borrow().share.clone();
-    let resolve = move || {
-        let secrets = share.secrets.as_ref().map(|last_read| &last_read.env);
-        let env = launch_options::resolve_env(&settings, secrets).ok()?;
-        let variable = |name: &str| {
-            let (_, value) = env.iter().find(|(variable, _)| variable == name)?;
-            Some(value.expose()).filter(|value| !value.is_empty())
-        };
-
-        let exists = |path: &str| settings.engine.data_dir.join(path).exists();
-        let has_config = !share.engine_files().is_empty()
-            || variable("FOREST_CONFIG").is_some()
-            || DEFAULT_CONFIG_PATHS.into_iter().any(exists);
-        if !has_config {
+    fn delivery_target(&self) -> Option<DeliveryTarget> {
+        let client = self.status_updates.borrow().proxy_target?;
+        let observed = self.observed.borrow();
+        let runs = &observed.nimsforest.runs;
+        if runs.serving_pid() != Some(client.pid) {
             return None;
         }
-        Some(variable(ADDRESS_VARIABLE).unwrap_or(DEFAULT_ADDRESS).to_owned())
-    };
-    tokio::task::spawn_blocking(resolve).await.ok()?
+        Some(DeliveryTarget { server: client.address, webhooks: runs.startup()?.webhook_address? })
+    }
+
+    /// Listens on the webhook address, and follows changes of the variable that sets it.
+    async fn accept_webhooks(&self, handle: &WebhookHandle) -> Infallible {
+        let poller = Poller::without_timeout(self.settings.poll_interval.max(Duration::from_secs(1)));
+        let app = forward::router(self.settings.listen.client, handle.clone());
+
+        // The firewall may be all that limits the senders.
+        let mut observed = self.observed.clone();
+        wait_for(&mut observed, |observed| observed.network.firewall_start_blocker.is_none()).await;
+
+        loop {
+            let address = self.configured_address().await;
+            let listener = address.as_deref().map(|address| self.listen(address)).transpose();
+            handle.set_listen_fault(listener.as_ref().err().cloned());
+            let Ok(Some(listener)) = listener else {
+                poller.pause().await;
+                continue;
+            };
+
+            let serve = |stream, peer| health::serve_plain_connection(stream, peer, app.clone(), TIMEOUTS);
+            let address_changed =
+                async { while poller.pause().await && self.configured_address().await == address {} };
+            tokio::select! {
+                never = health::accept_within_limits(listener, ConnLimits::for_application_port(), serve) => match never {},
+                () = address_changed => {}
+            }
+        }
+    }
+
+    fn listen(&self, address: &str) -> Result<tokio::net::TcpListener, Fault> {
+        let fault = |cause: &str| {
+            let summary = "the agent cannot listen for webhooks";
+            Fault::new(Reason::NimsforestPortTaken, format!("{summary} on {address}: {cause}"))
+                .with_public_message(summary)
+        };
+        let remedy = format!("set {NIMSFOREST_WEBHOOK_VARIABLE} to an address such as :8081");
+
+        let Some(parsed) = parse_go_listen_address(address) else {
+            return Err(fault("it is not an IP address with a port").with_remedy(remedy));
+        };
+        if parsed.port() == self.settings.nimsforest_webhook_listen().port() {
+            return Err(fault("NimsForest itself listens on that port").with_remedy(remedy));
+        }
+        health::listen(parsed).map_err(|err| fault(&err.to_string()))
+    }
+
+    /// Returns the address on which this node accepts webhooks, or `None` if NimsForest has no configuration file or the
+    /// node has been removed. The engine step reports variables that cannot be resolved.
+    async fn configured_address(&self) -> Option<String> {
+        let settings = Arc::clone(&self.settings);
+        let share = self.observed.borrow().share.clone();
+        if share.removed_at.is_some() {
+            return None;
+        }
+
+        let resolve = move || {
+            let secrets = share.secrets.as_ref().map(|last_read| &last_read.env);
+            let env = launch_options::resolve_env(&settings, secrets).ok()?;
+            let variable = |name: &str| {
+                let (_, value) = env.iter().find(|(variable, _)| variable == name)?;
+                Some(value.expose()).filter(|value| !value.is_empty())
+            };
+
+            let exists = |path: &str| settings.engine.data_dir.join(path).exists();
+            let has_config = !share.engine_files().is_empty()
+                || variable("FOREST_CONFIG").is_some()
+                || DEFAULT_CONFIG_PATHS.into_iter().any(exists);
+            if !has_config {
+                return None;
+            }
+            Some(variable(NIMSFOREST_WEBHOOK_VARIABLE).unwrap_or(DEFAULT_ADDRESS).to_owned())
+        };
+        tokio::task::spawn_blocking(resolve).await.ok()?
+    }
 }

@@ -26,6 +26,7 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_core::registry::RegisteredNode;
+use forest_core::spec::NIMSFOREST_WEBHOOK_VARIABLE;
 use forest_host::network::netlink;
 use forest_host::supervisor::{ChildCommand, RetainedLogLine};
 use serde_json::{Value, json};
@@ -88,7 +89,10 @@ impl Engine for NimsforestEngine {
             registry_view: &config_path,
             data_dir: &engine.data_dir,
         };
-        let command = command(paths).run_as(engine.user.as_deref(), Some(&engine.data_dir));
+        // The operator's value of this variable is the agent's address.
+        let command = command(paths)
+            .env(NIMSFOREST_WEBHOOK_VARIABLE, settings.nimsforest_webhook_listen().to_string())
+            .run_as(engine.user.as_deref(), Some(&engine.data_dir));
         Ok(Some(ServerLaunchSpec { command, config: view.into(), config_path, extra_files: Vec::new() }))
     }
 

@@ -10,10 +10,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{InvalidSpecValue, UserProtocol, format_value, is_default, networks};
+use super::{
+    InvalidSpecValue, NIMSFOREST_OWN_WEBHOOK_PORT, UserProtocol, format_value, is_default, networks,
+};
 
-/// The ports that a node uses by default for its clients, routes, monitoring and health.
-pub(super) const NODE_PORTS: [u16; 9] = [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 8224];
+/// The ports that a node uses by default for its clients, routes, monitoring and health, and behind its webhook port.
+pub(super) const NODE_PORTS: [u16; 10] =
+    [4222, 4223, 4224, 6222, 6223, 6224, 8222, 8223, 8224, NIMSFOREST_OWN_WEBHOOK_PORT];
 /// The lowest port on which any user may listen.
 pub const MIN_UNPRIVILEGED_PORT: u16 = 1024;
 /// The lower ports that a listener may have. The firewall would apply `clients.from` to any other, such as that of ssh.

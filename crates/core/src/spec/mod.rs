@@ -69,7 +69,10 @@ pub use interval::Interval;
 pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
-pub use ports::{EPHEMERAL_PORTS, NimsforestHttpPorts, NimsforestPortConflict, PortSpec};
+pub use ports::{
+    EPHEMERAL_PORTS, NIMSFOREST_OWN_WEBHOOK_PORT, NIMSFOREST_WEBHOOK_VARIABLE, NimsforestHttpPorts,
+    NimsforestPortConflict, PortSpec,
+};
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
 pub use ssh_key::AuthorizedKey;
 pub(crate) use streams::STUCK_AFTER_KEY;

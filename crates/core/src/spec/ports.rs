@@ -17,9 +17,11 @@ pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32768..=60999;
 /// The variable that holds the address of NimsForest's management API.
 const NIMSFOREST_API_VARIABLE: &str = "NIMSFOREST_API";
 const NIMSFOREST_DEFAULT_API_PORT: u16 = 8080;
-/// The variable that holds the address on which NimsForest accepts webhooks.
-const NIMSFOREST_WEBHOOK_VARIABLE: &str = "NIMSFOREST_WEBHOOK_ADDR";
+/// The variable that holds the address on which each agent accepts NimsForest's webhooks.
+pub const NIMSFOREST_WEBHOOK_VARIABLE: &str = "NIMSFOREST_WEBHOOK_ADDR";
 const NIMSFOREST_DEFAULT_WEBHOOK_PORT: u16 = 8081;
+/// The loopback port on which NimsForest itself gets webhooks from its agent.
+pub const NIMSFOREST_OWN_WEBHOOK_PORT: u16 = 8225;
 
 /// A port of an application that runs on the nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -51,7 +53,7 @@ impl PortSpec {
 pub struct NimsforestHttpPorts {
     /// The ports that its management API may have. That API has no authentication.
     pub api: BTreeSet<u16>,
-    /// The port of its webhooks.
+    /// The port on which the agents accept its webhooks.
     pub webhooks: u16,
 }
 
@@ -61,7 +63,7 @@ pub enum NimsforestPortConflict {
     /// The entry would pass connections to the management API.
     #[error("port {0} is reserved for NimsForest's management API, which has no authentication")]
     ExposesApi(u16),
-    /// The agent would listen on a port that NimsForest needs.
+    /// The agent would listen on a port that NimsForest or its webhooks need.
     #[error("NimsForest itself listens on port {0}")]
     TakesPort(u16),
 }

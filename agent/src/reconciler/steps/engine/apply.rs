@@ -18,6 +18,7 @@ use crate::membership::client_gate::ClientAdmissionGate;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::plan::complete_join;
 use crate::membership::start_order::wait_for_route_port;
+use crate::nimsforest::planned_stop;
 use crate::node::{ObservedClusterMember, ObservedShare};
 use crate::reconciler::steps::ReconcileDecision;
 use crate::reconciler::steps::blocking::run_blocking;
@@ -57,6 +58,7 @@ impl EngineReconcileStep {
                 if let Some(pid) = observed.engine.pid()
                     && observed.engine.runs_generated_config(&self.settings)
                 {
+                    planned_stop::hold_webhooks_until_exit(&observed.nimsforest.webhooks, pid).await;
                     lame_duck::shut_down(pid, &StateFileKind::Logs.path(&self.settings).join("engine.log"))
                         .await;
                 }

@@ -147,6 +147,8 @@ impl EngineReconcileStep {
                 {
                     // The command that has requested the restart has waited for NimsForest already.
                     planned_stop::prepare_urgent_stop(&restarts.streams.observed, pid).await;
+                } else {
+                    planned_stop::hold_webhooks_until_exit(&observed.nimsforest.webhooks, pid).await;
                 }
                 self.request_run(ChildProcessControlRequest::ExpectExit { pid });
                 self.stop_process(pid, observed.engine.runs_generated_config(&self.settings)).await;

@@ -1,0 +1,150 @@
+//! The active node's part: it admits the requests of all nodes, and passes them to NimsForest's own webhook port.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use async_nats::Subject;
+use axum::http::{Method, StatusCode};
+use bytes::Bytes;
+use forest_basics::http::{self, ProxyPolicy, TrustRoots};
+use forest_basics::wait::Poller;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::monitor::dial_address;
+use futures::StreamExt as _;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::message::{
+    MAX_BODY_BYTES, OFFER_SUBJECT, REQUEST_SUBJECT_PREFIX, RelayedRequestHead, RelayedResponseHead, decode,
+    decode_headers, encode, encode_headers,
+};
+use crate::node::nimsforest::webhooks::WebhookHandle;
+
+/// Timeout for NimsForest's response. It waits up to five seconds for `RIVER` to store a request.
+pub(super) const NIMSFOREST_TIMEOUT: Duration = Duration::from_secs(7);
+/// Maximum wait for a request that has been admitted. Its sender may have gone.
+const ADMISSION_TTL: Duration = Duration::from_secs(2);
+/// Maximum number of requests that are admitted at a time, which bounds their memory. The others wait on their nodes.
+const MAX_ADMITTED_REQUESTS: usize = 64;
+/// Time after which an unused connection to NimsForest is closed. NimsForest does that after 30 s, and a request that is
+/// sent at that moment would fail.
+const IDLE_CONNECTION_TTL: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The connections over which requests arrive and are passed on.
+#[derive(Clone)]
+struct WebhookDeliverer {
+    nats: NatsClient,
+    http: reqwest::Client,
+    webhooks: SocketAddr,
+}
+
+/// Receives requests through NimsForest's server at `server` and sends them to its webhook port at `webhooks`.
+pub(super) async fn deliver(server: SocketAddr, webhooks: SocketAddr, handle: &WebhookHandle) -> Infallible {
+    let poller = Poller::without_timeout(RETRY_INTERVAL);
+    loop {
+        let Err(err) = serve_offers(server, dial_address(webhooks), handle).await;
+        tracing::debug!(%err, "failed to receive webhooks; retrying");
+        poller.pause().await;
+    }
+}
+
+async fn serve_offers(
+    server: SocketAddr,
+    webhooks: SocketAddr,
+    handle: &WebhookHandle,
+) -> anyhow::Result<Infallible> {
+    let http = http::client_builder(ProxyPolicy::Direct, TrustRoots::Empty)
+        .timeout(NIMSFOREST_TIMEOUT)
+        .pool_idle_timeout(IDLE_CONNECTION_TTL)
+        .build()?;
+    let nats = NatsClient::connect(server, CONNECT_TIMEOUT).await?;
+    let mut offers = nats.client().subscribe(OFFER_SUBJECT).await?;
+    let deliverer = WebhookDeliverer { nats, http, webhooks };
+
+    let mut admitted = JoinSet::new();
+    loop {
+        let offer = offers.next().await.context("the connection was closed")?;
+        let Some(reply) = offer.reply else { continue };
+
+        while admitted.try_join_next().is_some() {}
+        let Some(running) = handle.admit().filter(|_| admitted.len() < MAX_ADMITTED_REQUESTS) else {
+            deliverer.nats.client().publish(reply, Bytes::new()).await?;
+            continue;
+        };
+
+        let deliverer = deliverer.clone();
+        admitted.spawn(async move {
+            if let Err(err) = deliverer.serve_request(reply).await {
+                tracing::debug!(%err, "failed to relay a webhook");
+            }
+            drop(running);
+        });
+    }
+}
+
+impl WebhookDeliverer {
+    /// Accepts the offer with the reply subject `offer_reply`, and returns once the server has taken the response.
+    async fn serve_request(&self, offer_reply: Subject) -> anyhow::Result<()> {
+        let client = self.nats.client();
+        let subject = format!("{REQUEST_SUBJECT_PREFIX}{:032x}", rand::random::<u128>());
+        let mut requests = client.subscribe(subject.clone()).await?;
+        client.publish(offer_reply, subject.into()).await?;
+
+        let request = timeout(ADMISSION_TTL, requests.next()).await?.context("the connection was closed")?;
+        let reply = request.reply.context("the request has no reply subject")?;
+        let response = match self.call_nimsforest(&request.payload).await {
+            Ok(response) => response,
+            Err(err) if err.downcast_ref().is_some_and(reqwest::Error::is_connect) => Vec::new(),
+            Err(err) => {
+                tracing::debug!(%err, "NimsForest did not respond to a webhook");
+                let head =
+                    RelayedResponseHead { status: StatusCode::BAD_GATEWAY.as_u16(), headers: Vec::new() };
+                encode(&head, b"NimsForest did not respond, but may have accepted the request\n")
+            }
+        };
+
+        client.publish(reply, response.into()).await?;
+        self.nats.round_trip(CONNECT_TIMEOUT).await?;
+        Ok(())
+    }
+
+    async fn call_nimsforest(&self, message: &Bytes) -> anyhow::Result<Vec<u8>> {
+        let (head, body) = decode::<RelayedRequestHead>(message).context("the request is invalid")?;
+        let request =
+            self.http.request(head.method.parse::<Method>()?, webhook_url(self.webhooks, &head.target)?);
+        let response = request.headers(decode_headers(&head.headers)).body(body).send().await;
+        // The path of a webhook can be its only secret.
+        let response = response.map_err(reqwest::Error::without_url)?;
+
+        let head = RelayedResponseHead {
+            status: response.status().as_u16(),
+            headers: encode_headers(response.headers()),
+        };
+        let body =
+            http::read_body(response, MAX_BODY_BYTES).await.ok().context("the response is incomplete")?;
+        Ok(encode(&head, &body))
+    }
+}
+
+/// Returns the URL of `target` on NimsForest's webhook port. Any NATS client can send a request, so the target must not
+/// be able to name another host.
+fn webhook_url(webhooks: SocketAddr, target: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(target.starts_with('/'), "the request target is not a path");
+    Ok(format!("http://{webhooks}{target}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_target_cannot_name_another_host() {
+        let webhooks = "127.0.0.1:8081".parse().unwrap();
+        assert_eq!(webhook_url(webhooks, "/shop?a=1").unwrap(), "http://127.0.0.1:8081/shop?a=1");
+        assert!(webhook_url(webhooks, "@canary.invalid/").is_err());
+    }
+}

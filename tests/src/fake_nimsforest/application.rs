@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use async_nats::{HeaderMap, Message};
+use async_nats::{HeaderMap, Message, SubscribeError, Subscriber};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::StreamExt;
@@ -86,7 +86,7 @@ impl FakeNimsforestApplication {
         beats.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             beats.tick().await;
-            self.publish_leaf(BEAT_LEAF, "windwaker", &json!({ "hz": 90 })).await;
+            self.drop_leaf(BEAT_LEAF, "windwaker", &json!({ "hz": 90 })).await;
         }
     }
 
@@ -171,15 +171,28 @@ impl FakeNimsforestApplication {
         }
     }
 
+    /// Publishes a leaf as a built-in component does, which adds a line of its own to the log.
     async fn publish_leaf(&self, subject: &str, source: &str, data: &Value) {
+        self.drop_leaf(subject, source, data).await;
+        log(&format!("[{source}] Dropped leaf: {subject}"));
+    }
+
+    /// Publishes a leaf on core NATS.
+    pub(super) async fn drop_leaf(&self, subject: &str, source: &str, data: &Value) {
         let leaf =
             json!({ "subject": subject, "data": data, "source": source, "ts": Timestamp::now().to_string() });
         // Core NATS delivers to current subscribers only. Having none is not an error.
         let _ = self.library.client.publish(subject.to_owned(), leaf.to_string().into()).await;
         if subject != BEAT_LEAF {
             log(&format!("[Wind] Dropped leaf: subject={subject}, source={source}"));
-            log(&format!("[{source}] Dropped leaf: {subject}"));
         }
+    }
+
+    /// Subscribes to the leaves on `subject`. They wait in memory until they are read.
+    pub(super) async fn catch_leaves(&self, subject: &str) -> Result<Subscriber, SubscribeError> {
+        let leaves = self.library.client.subscribe(subject.to_owned()).await?;
+        log(&format!("[Wind] Catching leaves on subject: {subject}"));
+        Ok(leaves)
     }
 
     async fn reply(&self, message: &Message, body: &'static str) {
@@ -190,10 +203,9 @@ impl FakeNimsforestApplication {
 
     /// Starts NimsForest's message handlers (nims). Each writes one leaf at a time to the stream HUMUS, and further
     /// leaves wait in its memory. A leaf whose write fails is lost.
-    async fn start_nims(&self) -> Result<(), async_nats::SubscribeError> {
+    async fn start_nims(&self) -> Result<(), SubscribeError> {
         for subject in LEAF_SUBJECTS {
-            let mut leaves = self.library.client.subscribe(subject).await?;
-            log(&format!("[Wind] Catching leaves on subject: {subject}"));
+            let mut leaves = self.catch_leaves(subject).await?;
             let app = self.clone();
             tokio::task::spawn(async move {
                 while let Some(message) = leaves.next().await {

@@ -1,5 +1,6 @@
-//! Emulates the components that `forest.yaml` configures: trees with their own observers, webhooks, timed sources
-//! and NimsForest's HTTP API. A failure here is only a warning, and the process continues without them.
+//! Emulates the components that `forest.yaml` configures: trees with their own observers, webhooks, timed sources,
+//! nims, songbirds and NimsForest's HTTP API. A failure here is only a warning, and the process continues
+//! without them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,9 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use super::application::{EmulatedTreeKind, FakeNimsforestApplication, observer_error};
+use super::chat::{self, NimConfig, SongbirdConfig};
 use super::fault::InjectedNimsforestFault;
+use super::record::NimsforestEventLogWriter;
 use super::settings::FakeNimsforestConfig;
 use super::{log, print_line};
 
@@ -27,8 +30,9 @@ const OK_BODY: &str = r#"{"status":"ok"}"#;
 struct NimsforestConfigFile {
     sources: BTreeMap<String, NimsforestDataSourceConfig>,
     trees: BTreeMap<String, NimsforestTreeConfig>,
-    treehouses: BTreeMap<String, NimsforestComponentConfig>,
-    nims: BTreeMap<String, NimsforestComponentConfig>,
+    treehouses: BTreeMap<String, NimsforestTreehouseConfig>,
+    nims: BTreeMap<String, NimConfig>,
+    songbirds: BTreeMap<String, SongbirdConfig>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -51,12 +55,10 @@ struct NimsforestTreeConfig {
     script: PathBuf,
 }
 
-/// The configuration of a NimsForest component: a script for a "treehouse", or an AI prompt for a "nim".
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct NimsforestComponentConfig {
+struct NimsforestTreehouseConfig {
     script: PathBuf,
-    prompt: PathBuf,
 }
 
 /// Finds NimsForest's configuration file: the given path if it exists, otherwise the first default location that does.
@@ -66,7 +68,11 @@ fn find_config(explicit_path: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// Starts the NimsForest components that are configured in `forest.yaml`, if that file exists.
-pub(super) async fn start(settings: &FakeNimsforestConfig, application: &FakeNimsforestApplication) {
+pub(super) async fn start(
+    settings: &FakeNimsforestConfig,
+    application: &FakeNimsforestApplication,
+    event_log: &NimsforestEventLogWriter,
+) {
     let Some(path) = find_config(settings.config.as_deref()) else { return };
     print_line(&format!("\n🌳 Loading YAML-configured runtime...\n   Config: {}", path.display()));
     let config = match read_config(&path) {
@@ -82,13 +88,23 @@ pub(super) async fn start(settings: &FakeNimsforestConfig, application: &FakeNim
         return log(&format!("⚠️  Failed to create runtime forest: {err}"));
     }
     let webhooks = start_webhooks(settings, &config, application).await;
-    if let Err(err) = start_trees(settings, &config, config_dir, application).await {
+    let started = async {
+        start_trees(settings, &config, config_dir, application).await?;
+        start_nims_and_songbirds(&config, application, event_log).await
+    };
+    if let Err(err) = started.await {
         webhooks.iter().for_each(JoinHandle::abort);
         return log(&format!("⚠️  Failed to start runtime forest: {err}"));
     }
     start_timed_sources(&config, application);
     let houses = config.treehouses.len();
     let nims = config.nims.len();
+    log(&format!(
+        "[Forest] Started with {} sources, {} trees, {houses} treehouses, {nims} nims and {} songbirds",
+        config.sources.len(),
+        config.trees.len(),
+        config.songbirds.len()
+    ));
     print_line(&format!("   ✅ Runtime started with {houses} TreeHouses and {nims} Nims"));
     serve("API", &settings.api_address, Router::new().route("/health", get(OK_BODY))).await;
     print_line(&format!("   🔧 Management API at http://{}", settings.api_address));
@@ -152,6 +168,20 @@ async fn start_trees(
     Ok(())
 }
 
+async fn start_nims_and_songbirds(
+    config: &NimsforestConfigFile,
+    application: &FakeNimsforestApplication,
+    event_log: &NimsforestEventLogWriter,
+) -> anyhow::Result<()> {
+    for (name, nim) in &config.nims {
+        chat::start_nim(application, name, nim).await?;
+    }
+    for (name, songbird) in &config.songbirds {
+        chat::start_songbird(application, name, songbird, event_log).await?;
+    }
+    Ok(())
+}
+
 /// Reads the Lua script of a tree that publishes on `subject`. The fake has no interpreter. It knows the lines
 /// `input.NAME = NUMBER` and `return input.body`, and takes unbalanced parentheses as a syntax error.
 fn load_script(path: &Path, subject: &str) -> anyhow::Result<EmulatedTreeKind> {
@@ -210,8 +240,11 @@ async fn start_webhooks(
     config: &NimsforestConfigFile,
     application: &FakeNimsforestApplication,
 ) -> Option<JoinHandle<()>> {
-    let sources: Vec<_> =
-        config.sources.iter().filter(|(_, source)| source.r#type == "http_webhook").collect();
+    let sources: Vec<_> = config
+        .sources
+        .iter()
+        .filter(|(_, source)| matches!(&*source.r#type, "http_webhook" | "telegram"))
+        .collect();
     if sources.is_empty() {
         return None;
     }

@@ -166,7 +166,7 @@ async fn run_application(
         Ok(application) => application,
         Err(line) => return line.to_string(),
     };
-    configured::start(settings, &application).await;
+    configured::start(settings, &application, event_log).await;
     if settings.fault == Some(InjectedNimsforestFault::Flood) {
         std::thread::spawn(flood_stdout);
     }

@@ -13,17 +13,20 @@
 //!   deleted, so it cannot start again on the same store until they are removed. The trees acknowledge the messages
 //!   that wait in RIVER before the nims subscribe, so those never become tasks in HUMUS.
 //! - It starts what `forest.yaml` configures (from `FOREST_CONFIG`, or else the working directory): more trees,
-//!   webhooks, timed sources, and its own `/health` at `NIMSFOREST_API`, which does not exist without that file.
-//!   A failure here is only a warning.
+//!   webhooks, timed sources, nims, songbirds, and its own `/health` at `NIMSFOREST_API`, which does not exist without
+//!   that file. The webhook port opens before the nims subscribe. A failure here is only a warning.
 //! - Half a second later it prints `NimsForest is fully operational!`.
 //!
-//! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is only logged, and SIGUSR2 starts lame duck mode. Its nats-server
-//! always exits with it. It writes an event log, which [`crate::nimsforest::NimsforestEventLog`] reads.
+//! SIGTERM and SIGINT stop it with exit code 0, without waiting for HTTP requests or queued leaves. SIGHUP is only logged,
+//! and SIGUSR2 starts lame duck mode. Its nats-server always exits with it.
+//!
+//! It writes an event log, which [`crate::nimsforest::NimsforestEventLog`] reads.
 //!
 //! Besides NimsForest's own variables, it reads the `FAKE_NIMSFOREST_` variables of the `settings` module, including
 //! the ones that select a fault from the `fault` module.
 
 mod application;
+mod chat;
 mod configured;
 mod fault;
 mod library;

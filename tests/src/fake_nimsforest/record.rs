@@ -1,18 +1,19 @@
-//! Writes the event log: JSON lines that record when each run of NimsForest started and became operational. All nodes
-//! of a forest can append to one file. [`crate::nimsforest::NimsforestEventLog`] reads it.
+//! Writes the event log: JSON lines that record when each run of NimsForest started, became operational and replied to
+//! a chat. All nodes of a forest can append to one file. [`crate::nimsforest::NimsforestEventLog`] reads it.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 
 use crate::process;
 
 /// Writes the events of one NimsForest process to the log that tests inspect.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct NimsforestEventLogWriter {
-    file: File,
+    file: Arc<File>,
     node: String,
     pid: u32,
 }
@@ -20,7 +21,8 @@ pub(super) struct NimsforestEventLogWriter {
 impl NimsforestEventLogWriter {
     /// Opens the event log for the NimsForest process `pid` on `node`.
     pub(super) fn open(path: &Path, node: &str, pid: u32) -> std::io::Result<Self> {
-        Ok(Self { file: File::options().create(true).append(true).open(path)?, node: node.to_owned(), pid })
+        let file = File::options().create(true).append(true).open(path)?;
+        Ok(Self { file: Arc::new(file), node: node.to_owned(), pid })
     }
 
     /// Logs the start of this process, and an overlap event for every other NimsForest that is still running on any
@@ -49,6 +51,11 @@ impl NimsforestEventLogWriter {
         self.append("operational", json!({}));
     }
 
+    /// Logs that a songbird has sent a reply to a chat.
+    pub(super) fn record_reply(&self, chat_id: &str) {
+        self.append("replied", json!({ "chat_id": chat_id }));
+    }
+
     /// Appends an event of the given kind, with the entries of the JSON object `fields`.
     fn append(&self, kind: &str, fields: Value) {
         let time = jiff::Timestamp::now().as_millisecond();
@@ -57,6 +64,6 @@ impl NimsforestEventLogWriter {
             line.extend(fields);
         }
         // Write the line in one call, because other processes append to the same file. The test notices a full disk.
-        let _ = (&self.file).write_all(format!("{line}\n").as_bytes());
+        let _ = (&*self.file).write_all(format!("{line}\n").as_bytes());
     }
 }

@@ -64,6 +64,12 @@ impl NimsforestEventLog {
         runs
     }
 
+    /// Returns the chat of each reply that a songbird of the fake has sent.
+    #[must_use]
+    pub fn replied_chats(&self) -> Vec<u64> {
+        self.events_of_kind("replied").filter_map(|line| line["chat_id"].as_str()?.parse().ok()).collect()
+    }
+
     /// Describes each NimsForest process that started while another was still running. Every process checks this itself
     /// at startup.
     #[must_use]

@@ -1,0 +1,115 @@
+//! Emulates the nims and the Telegram songbirds of `forest.yaml`, without an AI service or Telegram.
+//!
+//! Each handles one leaf at a time from a queue in memory, and writes nothing to HUMUS, so only the log shows that it is
+//! busy. A sent reply is recorded in the event log. These words in a message's text decide how long it takes:
+//!
+//! | Word | Effect |
+//! | --- | --- |
+//! | `DELAY=SECONDS` | The nim takes that long. |
+//! | `HANG` | The nim never finishes, and handles no further leaf. |
+//! | `SEND_DELAY=SECONDS` | The songbird takes that long. |
+
+use std::time::Duration;
+
+use async_nats::SubscribeError;
+use futures::StreamExt as _;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::application::FakeNimsforestApplication;
+use super::log;
+use super::record::NimsforestEventLogWriter;
+
+/// The time that a call of the AI service or of Telegram takes, unless the message sets another.
+const DEFAULT_DELAY: Duration = Duration::from_millis(50);
+
+/// A nim of `forest.yaml`.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct NimConfig {
+    subscribes: String,
+    /// The subject of its answers, in which `{chat_id}` stands for the chat.
+    publishes: String,
+    pub(super) prompt: std::path::PathBuf,
+}
+
+/// A songbird of `forest.yaml`. NimsForest has them only for Telegram.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct SongbirdConfig {
+    listens: String,
+}
+
+/// Starts a nim that answers each leaf with the leaf's own text.
+pub(super) async fn start_nim(
+    application: &FakeNimsforestApplication,
+    name: &str,
+    config: &NimConfig,
+) -> Result<(), SubscribeError> {
+    let mut leaves = application.catch_leaves(&config.subscribes).await?;
+    log(&format!(
+        "[Nim:{name}] Started - subscribes: {}, publishes: {}",
+        config.subscribes, config.publishes
+    ));
+
+    let application = application.clone();
+    let name = name.to_owned();
+    let config = config.clone();
+    tokio::task::spawn(async move {
+        while let Some(message) = leaves.next().await {
+            let leaf = serde_json::from_slice(&message.payload).unwrap_or_default();
+            answer(&application, &name, &config, &leaf).await;
+        }
+    });
+    Ok(())
+}
+
+async fn answer(application: &FakeNimsforestApplication, name: &str, config: &NimConfig, leaf: &Value) {
+    let source = leaf["source"].as_str().unwrap_or_default();
+    log(&format!("[Nim:{name}] Processing leaf from {} (source: {source})", config.subscribes));
+
+    let message = &leaf["data"]["message"];
+    let text = message["text"].as_str().unwrap_or_default();
+    if text.split_whitespace().any(|word| word == "HANG") {
+        return std::future::pending().await;
+    }
+    imitate_call(text, "DELAY=").await;
+
+    let chat_id = message["chat"]["id"].to_string();
+    let subject = config.publishes.replace("{chat_id}", &chat_id);
+    let reply = json!({ "platform": "telegram", "chat_id": chat_id, "text": text });
+    application.drop_leaf(&subject, &format!("nim:{name}"), &reply).await;
+    log(&format!("[Nim:{name}] Dropped leaf to {subject}"));
+}
+
+/// Starts a songbird that records its replies in `event_log`.
+pub(super) async fn start_songbird(
+    application: &FakeNimsforestApplication,
+    name: &str,
+    config: &SongbirdConfig,
+    event_log: &NimsforestEventLogWriter,
+) -> Result<(), SubscribeError> {
+    let mut leaves = application.catch_leaves(&config.listens).await?;
+    log(&format!("[TelegramSongbird] Started: {name} (listening: {})", config.listens));
+
+    let name = name.to_owned();
+    let event_log = event_log.clone();
+    tokio::task::spawn(async move {
+        while let Some(message) = leaves.next().await {
+            let leaf: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+            let chat_id = leaf["data"]["chat_id"].as_str().unwrap_or_default();
+            imitate_call(leaf["data"]["text"].as_str().unwrap_or_default(), "SEND_DELAY=").await;
+
+            event_log.record_reply(chat_id);
+            log(&format!("[TelegramSongbird] {name}: Chirped to chat {chat_id}"));
+        }
+    });
+    Ok(())
+}
+
+/// Takes the number of seconds that follows `prefix` in a word of `text`.
+#[expect(clippy::disallowed_methods, reason = "the delay imitates a call of another service")]
+async fn imitate_call(text: &str, prefix: &str) {
+    let seconds = text.split_whitespace().find_map(|word| word.strip_prefix(prefix)?.parse().ok());
+    tokio::time::sleep(seconds.map_or(DEFAULT_DELAY, Duration::from_secs_f64)).await;
+}

@@ -10,6 +10,9 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 pub const CERTIFICATE_KEYS: &str =
     "certificate: { cert_file: own.pem, key_file: own.key, ca_file: company.pem }";
 
+/// The name of the file with the certificate that an [`ExternalCa`] has issued last.
+pub const CERTIFICATE_FILE: &str = "own.pem";
+
 const DAY: Duration = Duration::from_hours(24);
 
 /// A CA whose files are in one directory.
@@ -61,7 +64,8 @@ impl ExternalCa {
 
         let key = generate_key();
         let certificate = params.signed_by(&key, &self.issuer).expect("failed to sign the certificate");
-        fs::write(self.dir.join("own.pem"), certificate.pem()).expect("failed to write the certificate");
+        fs::write(self.dir.join(CERTIFICATE_FILE), certificate.pem())
+            .expect("failed to write the certificate");
         fs::write(self.dir.join("own.key"), key.serialize_pem()).expect("failed to write the key");
     }
 }

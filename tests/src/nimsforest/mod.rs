@@ -8,6 +8,7 @@
 mod failover;
 mod feed;
 mod record;
+pub mod shop;
 mod tasks;
 mod webhooks;
 
@@ -27,7 +28,7 @@ pub use feed::{
 };
 pub use record::{NimsforestEventLog, RecordedNimsforestProcessLifetime};
 pub use tasks::{HumusTaskCounter, payments_in_flight, payments_in_soil};
-pub use webhooks::{WebhookLoadSender, WebhookLoadStats};
+pub use webhooks::{WebhookLoadSender, WebhookLoadStats, WebhookTransport};
 
 use crate::client::BlockingJetStreamTestClient;
 use crate::fake_nimsforest::real_program::EXEC_REAL_ARG;
@@ -53,6 +54,12 @@ fn real_binary() -> Option<PathBuf> {
 #[must_use]
 pub fn binary() -> PathBuf {
     real_binary().unwrap_or_else(fake_nimsforest::binary)
+}
+
+/// Returns whether the NimsForest under test is the fake.
+#[must_use]
+pub fn is_fake() -> bool {
+    real_binary().is_none()
 }
 
 /// Returns whether the calling test must return because it injects faults and the real NimsForest is under test. If so,
@@ -282,6 +289,14 @@ impl NimsforestFixture {
     fn assert_no_overlaps(&self) {
         assert_eq!(self.event_log().overlaps(), [""; 0], "two NimsForest instances ran at the same time");
     }
+}
+
+/// Returns whether a consumer of RIVER is paused.
+#[must_use]
+#[track_caller]
+pub fn is_input_paused(client: &BlockingJetStreamTestClient) -> bool {
+    let list = client.request("CONSUMER.LIST.RIVER", &Value::Null);
+    list["consumers"].as_array().into_iter().flatten().any(|consumer| consumer["paused"] == true)
 }
 
 /// Returns everything that the engines of `node` have logged, including the rotated files.

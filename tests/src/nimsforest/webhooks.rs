@@ -1,70 +1,182 @@
-//! Sends payments as webhooks to the nodes of a forest in turn, and records which ones were accepted.
+//! Sends webhooks to the [`shop`] application, and records what became of them. Like GitHub, it opens a connection for
+//! each, waits ten seconds for the response, and never retries.
 
-use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use forest_basics::http;
-use forest_basics::reason::Reason;
-use forest_basics::wait::Poller;
-use futures::future::join_all;
-use serde_json::{Value, json};
+use forest_basics::http::{self, ProxyPolicy, TrustRoots};
+use ring::hmac;
+use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
-use tokio::time::interval;
+use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval};
 
-use super::feed::{CUSTOMER_PREFIX, NEXT_RANGE_START};
+use super::feed::NEXT_RANGE_START;
+use super::shop::{self, Webhook};
 use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::wait::wait_for_value;
 
-const WEBHOOKS_PER_SECOND: u32 = 30;
-const WEBHOOK_PORT: u16 = 8081;
+const HTTP_PORT: u16 = 8081;
+const HTTPS_PORT: u16 = 443;
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
-const AGENT_PORT: u16 = 8223;
-/// Interval between queries of each node's health. A start of NimsForest takes at least half a second.
-const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for which [`WebhookLoadSender::wait_for_more`] lets webhooks succeed.
+const STEADY_SECONDS: u32 = 3;
+
+/// The way in which webhooks reach a node.
+#[derive(Debug, Clone)]
+pub enum WebhookTransport {
+    /// Plain HTTP on port 8081.
+    Http,
+    /// HTTPS on port 443.
+    Https(Box<ClientConfig>),
+}
+
+impl WebhookTransport {
+    /// Returns HTTPS to servers that have the certificate in the file `certificate`.
+    ///
+    /// # Panics
+    /// Panics if the file has no valid certificate.
+    #[must_use]
+    pub fn https(certificate: &Path) -> Self {
+        let certificate = CertificateDer::from_pem_file(certificate).expect("failed to read the certificate");
+        Self::Https(Box::new(http::pinned_tls_config(&certificate).expect("the certificate is invalid")))
+    }
+
+    /// Posts `webhook` to `node` once, from the caller's network namespace.
+    ///
+    /// # Errors
+    /// Fails unless the response has a success status.
+    pub fn post(&self, node: IpAddr, webhook: Webhook) -> anyhow::Result<()> {
+        Runtime::new()?.block_on(self.send(node, webhook))
+    }
+
+    async fn send(&self, node: IpAddr, webhook: Webhook) -> anyhow::Result<()> {
+        let builder = http::client_builder(ProxyPolicy::Direct, TrustRoots::Empty).timeout(WEBHOOK_TIMEOUT);
+        let (builder, scheme, port) = match self {
+            Self::Http => (builder, "http", HTTP_PORT),
+            Self::Https(tls) => {
+                (builder.tls_backend_preconfigured(ClientConfig::clone(tls)), "https", HTTPS_PORT)
+            }
+        };
+        let client = builder.resolve(shop::HOSTNAME, SocketAddr::new(node, port)).build()?;
+
+        let key = hmac::Key::new(hmac::HMAC_SHA256, shop::SECRET.as_bytes());
+        let signature = const_hex::encode(hmac::sign(&key, webhook.body.as_bytes()));
+        let request = client
+            .post(format!("{scheme}://{}:{port}{}", shop::HOSTNAME, webhook.path))
+            .header("x-signature-256", format!("sha256={signature}"))
+            .body(webhook.body);
+
+        let status = request.send().await?.status();
+        anyhow::ensure!(status.is_success(), "the response has the status {status}");
+        Ok(())
+    }
+}
+
+/// A payment whose request has ended.
+#[derive(Debug, Clone)]
+struct FinishedWebhook {
+    number: u64,
+    node: IpAddr,
+    sent_at: Instant,
+    duration: Duration,
+    /// The reason why it was not accepted.
+    refusal: Option<String>,
+}
 
 /// The outcome of the webhooks. Each is identified by the number of its payment.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct WebhookLoadStats {
-    /// The number of webhooks that were sent. None is sent twice.
-    pub sent: usize,
-    /// The webhooks that got a success status.
-    pub accepted: HashSet<u64>,
-    /// Those of them that went to a node while it reported that NimsForest was starting there.
-    pub accepted_during_start: HashSet<u64>,
+    /// The webhooks in the order in which they were sent.
+    webhooks: Vec<FinishedWebhook>,
+}
+
+impl WebhookLoadStats {
+    /// Returns the webhooks that got a success status.
+    #[must_use]
+    pub fn accepted(&self) -> Vec<u64> {
+        self.webhooks
+            .iter()
+            .filter(|webhook| webhook.refusal.is_none())
+            .map(|webhook| webhook.number)
+            .collect()
+    }
+
+    /// Describes each webhook that got another status or no response.
+    #[must_use]
+    pub fn refusals(&self) -> Vec<String> {
+        let describe = |webhook: &FinishedWebhook| {
+            let refusal = webhook.refusal.as_ref()?;
+            let offset = webhook.sent_at - self.webhooks[0].sent_at;
+            Some(format!(
+                "sent to {} at {offset:.1?}, failed after {:.1?}: {refusal}",
+                webhook.node, webhook.duration
+            ))
+        };
+        self.webhooks.iter().filter_map(describe).collect()
+    }
+
+    /// Returns the longest time that a sender waited, whatever the outcome.
+    #[must_use]
+    pub fn slowest_request(&self) -> Duration {
+        self.webhooks.iter().map(|webhook| webhook.duration).max().unwrap_or_default()
+    }
+
+    /// Returns the longest time from the sending of a refused webhook to that of the next accepted one, on any node.
+    #[must_use]
+    pub fn longest_refusal_window(&self) -> Duration {
+        let mut longest = Duration::ZERO;
+        let mut refused_since = None;
+        for webhook in &self.webhooks {
+            if let Some(since) = refused_since {
+                longest = longest.max(webhook.sent_at - since);
+            }
+            refused_since = webhook.refusal.is_some().then(|| refused_since.unwrap_or(webhook.sent_at));
+        }
+        longest
+    }
 }
 
 #[derive(Debug, Default)]
 struct WebhookLoadState {
     nodes: Vec<IpAddr>,
-    starting_nodes: HashSet<IpAddr>,
-    stats: WebhookLoadStats,
+    sent_count: usize,
+    finished: Vec<FinishedWebhook>,
 }
 
-/// Posts 30 unsigned payments a second to `/shop` on port 8081, however long the responses take. Dropping it stops it.
+/// Posts payments at a steady rate to the nodes in turn, however long the responses take. Dropping it stops it.
 #[derive(Debug)]
 pub struct WebhookLoadSender {
     runtime: Runtime,
+    sending: JoinHandle<()>,
+    per_second: u32,
     state: watch::Sender<WebhookLoadState>,
 }
 
 impl WebhookLoadSender {
-    /// Starts sending from host `n` to `nodes`.
+    /// Starts sending `per_second` payments a second from host `n` to `nodes`.
     ///
     /// # Panics
     /// Panics if no runtime can be created.
     #[must_use]
-    pub fn start(network: &SimulatedHostsBridgeNetwork, n: usize, nodes: Vec<IpAddr>) -> Self {
+    pub fn start(
+        network: &SimulatedHostsBridgeNetwork,
+        n: usize,
+        transport: WebhookTransport,
+        nodes: Vec<IpAddr>,
+        per_second: u32,
+    ) -> Self {
         // The runtime's threads inherit the network namespace.
         let runtime = network.in_namespace(n, Runtime::new).expect("failed to create a tokio runtime");
         let state = watch::Sender::new(WebhookLoadState { nodes, ..WebhookLoadState::default() });
 
-        runtime.spawn(send_webhooks(state.clone()));
-        runtime.spawn(watch_starts(state.clone()));
-        Self { runtime, state }
+        let sending = runtime.spawn(send_payments(transport, per_second, state.clone()));
+        Self { runtime, sending, per_second, state }
     }
 
     /// Replaces the nodes that get the webhooks.
@@ -72,69 +184,78 @@ impl WebhookLoadSender {
         self.state.send_modify(|state| state.nodes = nodes);
     }
 
-    /// Waits until another hundred webhooks have been accepted.
+    /// Waits until as many further webhooks have been accepted as are sent in three seconds.
     #[track_caller]
     pub fn wait_for_more(&self) {
-        let count = || self.state.borrow().stats.accepted.len();
-        let awaited = count() + 100;
+        let count =
+            || self.state.borrow().finished.iter().filter(|webhook| webhook.refusal.is_none()).count();
+        let awaited = count() + (self.per_second * STEADY_SECONDS) as usize;
         wait_for_value("more webhooks are accepted", count, |count| *count >= awaited);
     }
 
-    /// Stops sending. The webhooks that still await a response do not count as accepted.
+    /// Stops sending, and waits until every request has ended.
     #[must_use]
     pub fn stop(self) -> WebhookLoadStats {
-        drop(self.runtime);
-        self.state.borrow().stats.clone()
+        self.sending.abort();
+        // The only error is the cancellation.
+        let _ = self.runtime.block_on(self.sending);
+
+        let count_unfinished = || {
+            let state = self.state.borrow();
+            state.sent_count - state.finished.len()
+        };
+        wait_for_value("every request has ended", count_unfinished, |count| *count == 0);
+
+        let mut webhooks = self.state.borrow().finished.clone();
+        webhooks.sort_by_key(|webhook| webhook.sent_at);
+        WebhookLoadStats { webhooks }
     }
 }
 
-async fn send_webhooks(state: watch::Sender<WebhookLoadState>) {
-    let client = http::plain_client(WEBHOOK_TIMEOUT).expect("failed to create an HTTP client");
-    let mut ticks = interval(Duration::from_secs(1) / WEBHOOKS_PER_SECOND);
+async fn send_payments(transport: WebhookTransport, per_second: u32, state: watch::Sender<WebhookLoadState>) {
+    let mut ticks = interval(Duration::from_secs(1) / per_second);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
     for number in NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed).. {
         ticks.tick().await;
         state.send_modify(|state| {
-            state.stats.sent += 1;
+            state.sent_count += 1;
             state.nodes.rotate_left(1);
         });
         let node = state.borrow().nodes[0];
-        let is_starting = state.borrow().starting_nodes.contains(&node);
 
-        let url = format!("http://{}/shop", SocketAddr::new(node, WEBHOOK_PORT));
-        let payment =
-            json!({"customer_id": format!("{CUSTOMER_PREFIX}{number}"), "amount": 25, "currency": "eur"});
-        let response = client.post(url).header("connection", "close").body(payment.to_string()).send();
-
+        let transport = transport.clone();
         let state = state.clone();
         tokio::spawn(async move {
-            if response.await.is_ok_and(|response| response.status().is_success()) {
-                state.send_modify(|state| {
-                    state.stats.accepted.insert(number);
-                    if is_starting {
-                        state.stats.accepted_during_start.insert(number);
-                    }
-                });
-            }
+            let sent_at = Instant::now();
+            let refusal =
+                transport.send(node, Webhook::payment(number)).await.err().map(|err| format!("{err:#}"));
+            let webhook = FinishedWebhook { number, node, sent_at, duration: sent_at.elapsed(), refusal };
+            state.send_modify(|state| state.finished.push(webhook));
         });
     }
 }
 
-/// Keeps track of the nodes on which NimsForest is starting.
-async fn watch_starts(state: watch::Sender<WebhookLoadState>) {
-    let client = &http::plain_client(HEALTH_TIMEOUT).expect("failed to create an HTTP client");
-    let select_if_starting = |node: IpAddr| async move {
-        let url = format!("http://{}/health", SocketAddr::new(node, AGENT_PORT));
-        let body = client.get(url).send().await.ok()?.bytes().await.ok()?;
-        let health: Value = serde_json::from_slice(&body).ok()?;
-        let reason = Reason::from_code(health["checks"]["engine:process"][0]["reason"].as_str()?)?;
-        matches!(reason, Reason::NimsforestPreparingStore | Reason::NimsforestNotReady).then_some(node)
-    };
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
 
-    let poller = Poller::without_timeout(HEALTH_INTERVAL);
-    while poller.pause().await {
-        let nodes = state.borrow().nodes.clone();
-        let starting = join_all(nodes.into_iter().map(select_if_starting)).await;
-        state.send_modify(|state| state.starting_nodes = starting.into_iter().flatten().collect());
+    use super::*;
+
+    #[test]
+    fn window_of_refusals_lasts_until_the_next_accepted_webhook() {
+        let start = Instant::now();
+        let each_second = "+-+---+".chars().zip(0..).map(|(outcome, number)| FinishedWebhook {
+            number,
+            node: Ipv4Addr::LOCALHOST.into(),
+            sent_at: start + Duration::from_secs(number),
+            duration: Duration::ZERO,
+            refusal: (outcome == '-').then(String::new),
+        });
+
+        let stats = WebhookLoadStats { webhooks: each_second.collect() };
+
+        assert_eq!(stats.longest_refusal_window(), Duration::from_secs(3));
+        assert_eq!(stats.accepted(), [0, 2, 6]);
     }
 }

@@ -1,26 +1,21 @@
 //! The steps that deploy NimsForest's files, and that bring them back from a backup.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use forest_tests::application_probe::SINGLE_STREAM;
-use forest_tests::certificate::{CERTIFICATE_KEYS, ExternalCa};
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::error::next_step;
-use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil};
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, nimsforest};
 use futures::StreamExt as _;
-use ring::hmac;
 use serde_json::{Value, json};
 
 use super::agreement::Journey;
-use super::commands::fail_over_and_replace_the_active_node;
 use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
 use super::interrupted::{KillStage, follow_doctor, kill_at};
 
@@ -32,16 +27,10 @@ const FOREST_YAML: &str = "trees:
 const ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [app/config/forest.yaml] }";
 const USER_KEYS: &str = "users: { probe: { unrestricted: true } }";
 const BROKEN_SCRIPT: &str = "function process(input\n";
-const WEBHOOK_FOREST_YAML: &str = r#"sources:
-  shop: { type: http_webhook, path: /shop, publishes: river.shop, secret: "${SHOP_SECRET}" }
-trees:
-  shop: { watches: river.shop, publishes: payment.completed, script: shop.lua }
-  orders: { watches: river.orders, publishes: order.placed, script: ../scripts/orders.lua }
-"#;
-const WEBHOOK_PORT_KEYS: &str = "ports: { webhooks: { port: 8081, tls_port: 443, from: [any] } }";
-const WEBHOOK_HOSTNAME: &str = "hooks.example.org";
-const WEBHOOK_ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [app/config/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }";
-const WEBHOOK_SECRET: &str = "webhook-signing-key";
+const WEBHOOK_SOURCE: &str =
+    "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop } }\n";
+/// The port on which NimsForest takes webhooks from its agent.
+const INTERNAL_WEBHOOK_PORT: u16 = 8225;
 /// Time after which an order that got no result is sent again.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,60 +55,6 @@ pub(super) fn deployments_lose_no_payment(journey: &mut Journey) {
     forest.run_ok(&format!("node promote grove {}", last_standby(forest).id));
     assert_eq!(running_version(forest), 2);
     assert_all_payments_finish(forest, publisher);
-}
-
-/// Follows the section on webhooks in the NimsForest guide.
-pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Journey) {
-    let forest = &journey.forest;
-    write_file(forest, FOREST_YAML_PATH, WEBHOOK_FOREST_YAML);
-    write_file(forest, SCRIPT_PATH, &script(2));
-    write_file(forest, "config/shop.lua", "function process(input)\n  return input.body\nend\n");
-    let ca = ExternalCa::create(forest.home());
-    ca.issue(WEBHOOK_HOSTNAME, 89);
-
-    // Webhooks need no NATS user, so that of an earlier step is pruned.
-    let clients = format!("clients: {{ hostnames: [{WEBHOOK_HOSTNAME}], {CERTIFICATE_KEYS} }}");
-    let mut apply = forest.apply_command(&format!("{WEBHOOK_PORT_KEYS}\n{WEBHOOK_ENGINE_KEYS}\n{clients}"));
-    apply.arg("--prune");
-    // Unlike in the guide, NimsForest listens on all addresses, so only the firewalls keep its port closed.
-    apply.env("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081").env("SHOP_SECRET", WEBHOOK_SECRET);
-    let planned = changes(&run_command(&mut apply).assert_exit_code(0));
-    for change in ["add ports.webhooks", "change cloud firewall"] {
-        assert!(planned.iter().any(|line| line == change), "{planned:?}");
-    }
-    pay_by_webhook_at_each_node(forest, &ca, 900_000_000);
-    assert_plain_webhook_port_is_closed(forest);
-
-    // Senders need a DNS record too. The node of the single replica survives the failover.
-    let doctor = forest.run("doctor grove").assert_exit_code(4).json();
-    assert_eq!(doctor["findings"][0]["reason"], "client_url_failed", "{doctor:#}");
-    forest.set_dns_records(WEBHOOK_HOSTNAME, &[forest.leader_of(SINGLE_STREAM).ip]);
-
-    fail_over_and_replace_the_active_node(journey);
-    pay_by_webhook_at_each_node(&journey.forest, &ca, 900_000_100);
-}
-
-fn assert_plain_webhook_port_is_closed(forest: &JourneyForest) {
-    let outcome = forest.network().try_connect(OPERATOR_HOST, (forest.nodes()[0].ip, 8081));
-    assert_eq!(outcome, TcpConnectOutcome::Dropped);
-}
-
-/// Sends payments over HTTPS from the operator's host, numbered from `first_number`, and waits for their tasks.
-fn pay_by_webhook_at_each_node(forest: &JourneyForest, ca: &ExternalCa, first_number: u64) {
-    let ca_file = ca.ca_file().display().to_string();
-    let url = format!("https://{WEBHOOK_HOSTNAME}/shop");
-    let key = hmac::Key::new(hmac::HMAC_SHA256, WEBHOOK_SECRET.as_bytes());
-    for (node, number) in forest.nodes().iter().zip(first_number..) {
-        let body =
-            json!({"customer_id": format!("cus_{number}"), "amount": 25, "currency": "eur"}).to_string();
-        let header =
-            format!("X-Signature-256: sha256={}", const_hex::encode(hmac::sign(&key, body.as_bytes())));
-        let route = format!("::{}", SocketAddr::new(node.ip, 443));
-        let mut curl = vec!["curl", "-fsS", "--noproxy", "*", "--max-time", "10"];
-        curl.extend(["--cacert", &ca_file, "--connect-to", &route, "-H", &header, "-d", &body, &url]);
-        wait_until("the node accepts the webhook", || forest.network().run(OPERATOR_HOST, &curl).ok());
-        wait_until_in_soil(forest, &[number]);
-    }
 }
 
 pub(super) fn files_that_do_not_work_are_rolled_back(journey: &mut Journey) {
@@ -167,16 +102,11 @@ pub(super) fn files_that_do_not_work_are_rolled_back(journey: &mut Journey) {
 /// The forest must be local, so that it shares its ports with the test.
 fn assert_taken_webhook_port_is_rolled_back(forest: &JourneyForest) {
     let version = running_version(forest);
-    let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = other_program.local_addr().unwrap().to_string();
-    write_file(forest, FOREST_YAML_PATH, WEBHOOK_FOREST_YAML);
-    for path in [SCRIPT_PATH, "config/shop.lua"] {
-        write_file(forest, path, &script(version + 1));
-    }
-    let mut apply = forest.apply_command(WEBHOOK_ENGINE_KEYS);
-    apply.env("NIMSFOREST_WEBHOOK_ADDR", address).env("SHOP_SECRET", WEBHOOK_SECRET);
+    let _other_program = TcpListener::bind((Ipv4Addr::UNSPECIFIED, INTERNAL_WEBHOOK_PORT)).unwrap();
+    write_file(forest, FOREST_YAML_PATH, &[WEBHOOK_SOURCE, FOREST_YAML].concat());
+    write_file(forest, SCRIPT_PATH, &script(version + 1));
 
-    assert_rolled_back(run_command(&mut apply), "address already in use");
+    assert_rolled_back(forest.apply(ENGINE_KEYS), "address already in use");
     assert_eq!(running_version(forest), version);
 }
 
@@ -322,7 +252,7 @@ fn deploy(forest: &JourneyForest, script: &str) -> CapturedCommandOutput {
 }
 
 /// Returns the action and the subject of each line of the plan.
-fn changes(output: &CapturedCommandOutput) -> Vec<String> {
+pub(super) fn changes(output: &CapturedCommandOutput) -> Vec<String> {
     let line = |change: &Value| ["action", "subject"].map(|key| change[key].as_str().unwrap()).join(" ");
     output.json()["changes"].as_array().unwrap().iter().map(line).collect()
 }
@@ -394,7 +324,7 @@ fn assert_all_payments_finish(forest: &JourneyForest, publisher: NimsforestLoadP
 }
 
 #[track_caller]
-fn wait_until_in_soil(forest: &JourneyForest, payments: &[u64]) {
+pub(super) fn wait_until_in_soil(forest: &JourneyForest, payments: &[u64]) {
     let client = forest.connect();
     let count_missing = || {
         let finished = payments_in_soil(&client).unwrap_or_default();

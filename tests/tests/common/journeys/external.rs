@@ -201,13 +201,13 @@ fn add_user(forest: &JourneyForest, arguments: &str) -> ExternalLogin {
     serde_json::from_value(forest.run_ok(&format!("user add grove {arguments}"))["details"].take()).unwrap()
 }
 
-fn node_with_role(forest: &JourneyForest, role: &str) -> JourneyNode {
+pub(super) fn node_with_role(forest: &JourneyForest, role: &str) -> JourneyNode {
     wait_until(&format!("a node is {role}"), || {
         forest.nodes().into_iter().find(|node| forest.health(node)["role"] == role)
     })
 }
 
-fn read_log(forest: &JourneyForest, node: &JourneyNode, server: &str) -> String {
+pub(super) fn read_log(forest: &JourneyForest, node: &JourneyNode, server: &str) -> String {
     fs::read_to_string(forest.state_dir(node).join(format!("log/{server}.log"))).unwrap()
 }
 

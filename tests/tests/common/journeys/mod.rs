@@ -7,6 +7,7 @@
 mod accounts;
 mod agreement;
 mod balance;
+mod busy;
 mod churn;
 mod commands;
 mod deaths;
@@ -32,6 +33,7 @@ mod sweep;
 mod team;
 mod traffic;
 mod unchanged;
+mod webhooks;
 
 /// Expands each `TIER NAME on SETUP { MODULE::STEP(NODES), … }` to the test `journeys::NAME`. A setup is a function of
 /// [`setups`]. `NODES` is the size of the forest before the step, which is planted if the step runs alone.
@@ -78,7 +80,7 @@ journeys! {
         deploy::deployments_lose_no_payment(3),
         releases::upgrade_to_the_second_release(3),
         commands::promote_a_standby_node(3),
-        deploy::webhooks_become_tasks_before_and_after_a_failover(3),
+        webhooks::webhooks_become_tasks_before_and_after_a_failover(3),
         devices::both_devices_restart_every_node(3),
         commands::tear_down(3),
     }
@@ -175,8 +177,13 @@ journeys! {
     }
 
     Slow nimsforest_standbys on cloud_nimsforest {
-        standbys::rolling_restarts_lose_no_webhook(3),
+        standbys::rolling_restarts_refuse_no_webhook(3),
+        standbys::new_agents_refuse_no_webhook(3),
         standbys::deaths_of_a_standby_lose_no_webhook(3),
+        busy::backlog_that_progresses_outlasts_the_timeout(3),
+        // The next two steps leave a warning for ten minutes.
+        busy::hung_nim_blocks_a_stop_until_its_loss_is_accepted(3),
+        busy::hung_nim_leaves_a_deployment_to_be_resumed(3),
     }
 
     Slow local_nimsforest_commands on local_nimsforest {

@@ -1,29 +1,23 @@
-//! The steps that stop NimsForest's standby nodes while webhooks arrive at every node. `FOREST_ROUNDS=long` repeats each
-//! five times.
-
-use std::collections::HashSet;
-use std::fs;
-use std::net::IpAddr;
+//! The steps that stop NimsForest's standby nodes and agents while webhooks arrive at every node. `FOREST_ROUNDS=long`
+//! repeats each restart and death five times.
 
 use forest_core::streams::{HUMUS, RIVER, SOIL};
 use forest_tests::application_probe::SINGLE_STREAM;
-use forest_tests::cloud::cli_host::run_command;
-use forest_tests::nimsforest::{WebhookLoadSender, payments_in_soil};
+use forest_tests::nimsforest::WebhookLoadSender;
+use forest_tests::process;
 use forest_tests::wait::{round_count, wait_for_value, wait_until};
+use rustix::process::Signal;
 
 use super::agreement::Journey;
-use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
+use super::commands::upgrade_the_agent;
+use super::deploy::wait_until_in_soil;
+use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
+use super::webhooks::{DeployedShop, addresses, assert_every_webhook_runs_once};
 
-const FOREST_YAML: &str = "sources:
-  shop: { type: http_webhook, path: /shop, publishes: river.shop }
-trees:
-  shop: { watches: river.shop, publishes: payment.completed, script: shop.lua }
-";
-const SCRIPT: &str = "function process(input)\n  return input.body\nend\n";
-const SPEC_KEYS: &str = "ports: { webhooks: { port: 8081, from: [any] } }
-engine: { kind: nimsforest, files: [forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR] }";
+/// At lower rates, a change of leader rarely meets a write in flight.
+const WEBHOOKS_PER_SECOND: u32 = 30;
 
-pub(super) fn rolling_restarts_lose_no_webhook(journey: &mut Journey) {
+pub(super) fn rolling_restarts_refuse_no_webhook(journey: &mut Journey) {
     let forest = &journey.forest;
     let sender = start_webhooks(forest);
 
@@ -32,7 +26,30 @@ pub(super) fn rolling_restarts_lose_no_webhook(journey: &mut Journey) {
         forest.run_ok("node restart grove --timeout 5m");
     }
 
-    assert_webhooks_become_tasks(forest, sender);
+    assert_every_webhook_runs_once(forest, sender);
+}
+
+pub(super) fn new_agents_refuse_no_webhook(journey: &mut Journey) {
+    let sender = start_webhooks(&journey.forest);
+
+    upgrade_the_agent(journey);
+    reload_each_agent(&journey.forest, &sender);
+
+    assert_every_webhook_runs_once(&journey.forest, sender);
+}
+
+fn reload_each_agent(forest: &JourneyForest, sender: &WebhookLoadSender) {
+    let JourneyHosts::Cloud { cloud, .. } = &forest.hosts else { panic!("this step needs the cloud") };
+
+    // The first process of a simulated machine is its agent.
+    cloud.for_each_machine(|machine| {
+        let count_reloads = || machine.console_log().matches("inherited the instance lock").count();
+        let earlier_count = count_reloads();
+
+        process::signal(machine.pid(), Signal::HUP);
+        wait_for_value("the agent has reloaded", count_reloads, |count| *count > earlier_count);
+        sender.wait_for_more();
+    });
 }
 
 pub(super) fn deaths_of_a_standby_lose_no_webhook(journey: &mut Journey) {
@@ -55,22 +72,13 @@ pub(super) fn deaths_of_a_standby_lose_no_webhook(journey: &mut Journey) {
         sender.set_nodes(addresses(forest));
     }
 
-    assert_webhooks_become_tasks(forest, sender);
+    // A dead node refuses its share of the webhooks.
+    sender.wait_for_more();
+    wait_until_in_soil(forest, &sender.stop().accepted());
 }
 
 fn start_webhooks(forest: &JourneyForest) -> WebhookLoadSender {
-    fs::write(forest.home().join("forest.yaml"), FOREST_YAML).unwrap();
-    fs::write(forest.home().join("shop.lua"), SCRIPT).unwrap();
-    let mut apply = forest.apply_command(SPEC_KEYS);
-    run_command(apply.env("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081")).assert_exit_code(0);
-
-    let sender = WebhookLoadSender::start(forest.network(), OPERATOR_HOST, addresses(forest));
-    sender.wait_for_more();
-    sender
-}
-
-fn addresses(forest: &JourneyForest) -> Vec<IpAddr> {
-    forest.nodes().iter().map(|node| node.ip).collect()
+    DeployedShop::open(forest).start_payments(forest, WEBHOOKS_PER_SECOND)
 }
 
 /// Waits until the active node leads both streams that NimsForest writes to, and returns it.
@@ -88,28 +96,4 @@ fn choose_victim(forest: &JourneyForest, active: &JourneyNode) -> JourneyNode {
     let mut candidates = forest.nodes();
     candidates.insert(0, forest.leader_of(RIVER));
     candidates.into_iter().find(|node| node != active && *node != keeper).unwrap()
-}
-
-/// Asserts that every accepted webhook gets a task, unless it went directly to a starting NimsForest.
-#[track_caller]
-fn assert_webhooks_become_tasks(forest: &JourneyForest, sender: WebhookLoadSender) {
-    sender.wait_for_more();
-    let stats = sender.stop();
-
-    let client = forest.connect();
-    let find_missing = || -> HashSet<u64> {
-        let finished = payments_in_soil(&client).unwrap_or_default();
-        stats.accepted.difference(&finished).copied().collect()
-    };
-    let lost = wait_for_value("every accepted webhook has a task in KV_SOIL", find_missing, |missing| {
-        missing.is_subset(&stats.accepted_during_start)
-    });
-
-    println!(
-        "{} of {} webhooks were accepted; {} went directly to a starting NimsForest, and {} of those were lost",
-        stats.accepted.len(),
-        stats.sent,
-        stats.accepted_during_start.len(),
-        lost.len()
-    );
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use forest_agent::testing::nimsforest::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions};
+use forest_tests::nimsforest::{
+    NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions, is_input_paused,
+};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
@@ -122,12 +124,6 @@ pub(super) fn leader_host(
         let index = forest.nodes.iter().position(|node| info["cluster"]["leader"] == node.id)?;
         Some(index + 1)
     })
-}
-
-/// Returns whether any of NimsForest's consumers on RIVER is paused.
-pub(super) fn is_input_paused(client: &BlockingJetStreamTestClient) -> bool {
-    let list = client.request("CONSUMER.LIST.RIVER", &Value::Null);
-    list["consumers"].as_array().unwrap().iter().any(|consumer| consumer["paused"] == true)
 }
 
 /// Waits until host `n` leads the streams that NimsForest writes to, and has resumed its input.

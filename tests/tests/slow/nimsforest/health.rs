@@ -156,7 +156,6 @@ fn webhooks_work_on_every_node_once_their_port_is_free() {
     let mut forest = NimsforestFixture::new(HOSTS.len());
     fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
     occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node(&mut forest);
-    // NimsForest restarts for the scale-up of its streams, and then finds its port free.
     start_configured_node(&mut forest);
     webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover(&forest);
 }
@@ -164,14 +163,17 @@ fn webhooks_work_on_every_node_once_their_port_is_free() {
 fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node(forest: &mut NimsforestFixture) {
     let [_active_port, standby_port] = [1, 2].map(|n| forest.network.listen(n, (Ipv4Addr::LOCALHOST, 8081)));
     start_configured_node(forest);
-    wait_for_warning(&forest.nodes[0], "nimsforest_port_taken", "webhooks");
+    wait_for_warning(&forest.nodes[0], "nimsforest_port_taken", "8081");
     start_configured_node(forest);
-    wait_for_warning(&forest.nodes[1], "nimsforest_port_taken", "standby");
+    wait_for_warning(&forest.nodes[1], "nimsforest_port_taken", "8081");
 
     drop(standby_port);
     let check = || forest.nodes[1].check("engine:process");
     wait_for_value("the standby node has the port", check, |check| check["status"] == "pass");
-    assert_eq!(post_webhook(forest, 2, "{}", WEBHOOK_SECRET), "503");
+
+    // Only NimsForest checks signatures, so it is reached although its own node's port is still taken.
+    let post = || post_webhook(forest, 2, "{}", "wrong");
+    wait_for_value("NimsForest rejects the signature", post, |status| status == "401");
 }
 
 fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover(forest: &NimsforestFixture) {

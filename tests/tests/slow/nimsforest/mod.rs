@@ -1,5 +1,6 @@
 //! Forests whose engine is the fake NimsForest, or the binary that `FOREST_TEST_NIMSFOREST` names.
 
+mod busy;
 mod changes;
 mod commands;
 mod conformance;

@@ -2,13 +2,15 @@
 
 use forest_agent::testing::nimsforest::{HUMUS, SOIL};
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, payments_in_soil};
+use forest_tests::nimsforest::{
+    NimsforestFixture, NimsforestLoadPublisher, is_input_paused, payments_in_soil,
+};
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::json;
 
 use super::failover::{
-    is_input_paused, leader_host, other_hosts, run_ok, start_publisher, start_three_nodes,
-    wait_for_more_acks, wait_until_leading, wait_until_replicated,
+    leader_host, other_hosts, run_ok, start_publisher, start_three_nodes, wait_for_more_acks,
+    wait_until_leading, wait_until_replicated,
 };
 
 #[test]

@@ -3,20 +3,20 @@
 
 use std::fs;
 
-use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
+use forest_tests::client::publish_with_retry;
 use forest_tests::nimsforest::{
-    NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions, payment_message,
+    NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions, is_input_paused, payment_message,
 };
-use forest_tests::wait::{round_count, sleep_poll_interval, wait_for_value, wait_until};
+use forest_tests::wait::{round_count, wait_for_value, wait_until};
 use futures::TryStreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::failover::{
-    HOSTS, is_input_paused, kill_and_wait_for_restart, run_ok, three_node_forest, wait_for_active_host,
-    wait_until_leading, wait_until_replicated,
+    HOSTS, kill_and_wait_for_restart, run_ok, three_node_forest, wait_for_active_host, wait_until_leading,
+    wait_until_replicated,
 };
-use super::health::{reload, wait_for_warning};
+use super::health::reload;
 
 const BACKLOG_SIZE: usize = 200;
 /// Number of payments that NimsForest needs more than a moment to turn into tasks.
@@ -129,55 +129,20 @@ fn deliver_burst(forest: &NimsforestFixture) -> Vec<u64> {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn planned_stops_wait_for_nimsforests_work_up_to_a_limit() {
+fn restart_command_and_agent_stop_wait_until_nimsforest_has_finished_a_burst() {
     let mut forest = NimsforestFixture::new(1);
     forest.start_node();
     forest.wait_until_healthy(2);
-    restart_command_and_agent_stop_wait_until_nimsforest_has_finished_a_burst(&mut forest);
-    planned_stop_of_a_nimsforest_that_never_becomes_idle_reports_the_limit(&forest);
-}
 
-fn restart_command_and_agent_stop_wait_until_nimsforest_has_finished_a_burst(forest: &mut NimsforestFixture) {
-    let burst = deliver_burst(forest);
-    restart(forest, 1);
+    let burst = deliver_burst(&forest);
+    restart(&forest, 1);
     forest.wait_for_tasks(1, &burst);
 
-    let burst = deliver_burst(forest);
+    let burst = deliver_burst(&forest);
     assert_eq!(forest.nodes[0].stop(), Some(0));
     forest.nodes[0].start();
     forest.wait_until_healthy(2);
     forest.wait_for_tasks(1, &burst);
-}
-
-fn planned_stop_of_a_nimsforest_that_never_becomes_idle_reports_the_limit(forest: &NimsforestFixture) {
-    let reports = || forest.get_json(1, 8223, "/events").to_string().matches("limit of 60 s").count();
-    let earlier_reports = reports();
-
-    keep_busy_during(&forest.client(1), || restart(forest, 1));
-
-    assert!(reports() > earlier_reports);
-    wait_for_warning(&forest.nodes[0], "nimsforest_work_lost", "still working");
-}
-
-/// Writes to `HUMUS` until `action` has returned, so that NimsForest never seems idle.
-pub(super) fn keep_busy_during<T: Send>(
-    client: &BlockingJetStreamTestClient,
-    action: impl FnOnce() -> T + Send,
-) -> T {
-    // NimsForest must be able to decode the message, or it would receive it again without end.
-    let compost = json!({"entity": "busy", "action": "create", "data": {}, "nim": "test"}).to_string();
-
-    std::thread::scope(|scope| {
-        let running = scope.spawn(action);
-        while !running.is_finished() {
-            // Publishing may fail while the server restarts.
-            let _ = client.run(async |jetstream| {
-                jetstream.publish("humus.test.create", compost.clone().into()).await.ok()?.await.ok()
-            });
-            sleep_poll_interval();
-        }
-        running.join().unwrap()
-    })
 }
 
 #[test]

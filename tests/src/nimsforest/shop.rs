@@ -1,0 +1,83 @@
+//! The files of an application that takes payments as signed webhooks, and answers Telegram chats with a nim named
+//! `chat`. Only the fake NimsForest can answer a chat, because the real one needs an AI service and Telegram.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::json;
+
+use super::feed::CUSTOMER_PREFIX;
+
+/// The key with which payments are signed.
+pub(super) const SECRET: &str = "webhook-signing-key";
+
+const FOREST_YAML: &str = r#"sources:
+  shop: { type: http_webhook, path: /shop, publishes: river.shop, secret: "${SHOP_SECRET}" }
+  telegram: { type: telegram, path: /telegram, publishes: river.telegram, bot_token: unused }
+trees:
+  shop: { watches: river.shop, publishes: payment.completed, script: body.lua }
+  chat-parser: { watches: river.telegram, publishes: song.incoming, script: body.lua }
+nims:
+  chat: { subscribes: song.incoming, publishes: "song.telegram.{chat_id}", prompt: chat.md }
+songbirds:
+  telegram: { type: telegram, listens: "song.telegram.>", bot_token: unused }
+"#;
+
+/// The variables that the application needs on a public port. Unlike in the guide, the agent then listens on all
+/// addresses, so only the firewalls keep its plain port closed.
+pub const VARIABLES: [(&str, &str); 2] = [("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081"), ("SHOP_SECRET", SECRET)];
+
+/// The name for which the HTTPS port has a certificate.
+pub const HOSTNAME: &str = "hooks.example.org";
+
+/// The script of both trees, which is in the file `body.lua`.
+pub const SCRIPT: &str = "function process(input)\n  return input.body\nend\n";
+
+/// The body of a webhook, and the path that it is posted to.
+#[derive(Debug, Clone)]
+pub struct Webhook {
+    pub(super) path: &'static str,
+    pub(super) body: String,
+}
+
+impl Webhook {
+    /// Returns the payment with this number.
+    #[must_use]
+    pub fn payment(number: u64) -> Self {
+        let body =
+            json!({"customer_id": format!("{CUSTOMER_PREFIX}{number}"), "amount": 25, "currency": "eur"});
+        Self { path: "/shop", body: body.to_string() }
+    }
+
+    /// Returns a Telegram update. In its `text`, `DELAY=SECONDS` slows the fake's nim down, `SEND_DELAY=SECONDS` slows
+    /// its songbird down, and `HANG` makes the nim hang.
+    #[must_use]
+    pub fn chat(chat_id: u64, text: &str) -> Self {
+        let message = json!({"message_id": 1, "chat": {"id": chat_id, "type": "private"}, "text": text});
+        Self { path: "/telegram", body: json!({"update_id": chat_id, "message": message}).to_string() }
+    }
+}
+
+/// Writes `forest.yaml` and the files that it names to `dir`.
+///
+/// # Panics
+/// Panics if a file cannot be written.
+pub fn write_files(dir: &Path) {
+    fs::create_dir_all(dir).expect("failed to create the application's directory");
+    for (name, text) in [("forest.yaml", FOREST_YAML), ("body.lua", SCRIPT), ("chat.md", "Answer briefly.\n")]
+    {
+        fs::write(dir.join(name), text).expect("failed to write a file of the application");
+    }
+}
+
+/// Returns the keys of a spec that deploy the files in the directory `shop`, and open port 443 with the certificate of an
+/// [`ExternalCa`](crate::certificate::ExternalCa).
+#[must_use]
+pub fn spec_keys() -> String {
+    let certificate = crate::certificate::CERTIFICATE_KEYS;
+    format!(
+        "ports: {{ webhooks: {{ port: 8081, tls_port: 443, from: [any] }} }}\n\
+         engine: {{ kind: nimsforest, files: [shop/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }}\n\
+         clients: {{ hostnames: [{HOSTNAME}], {certificate} }}"
+    )
+}

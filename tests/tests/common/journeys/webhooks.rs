@@ -1,0 +1,178 @@
+//! The step that follows the section on webhooks in the NimsForest guide, and the helpers of all steps that send webhooks
+//! to the [`shop`] application. They go over HTTPS from the operator's host.
+
+use std::net::IpAddr;
+use std::ops::Range;
+
+use forest_tests::application_probe::SINGLE_STREAM;
+use forest_tests::certificate::{CERTIFICATE_FILE, ExternalCa};
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::netns::TcpConnectOutcome;
+use forest_tests::nimsforest::shop::{self, Webhook};
+use forest_tests::nimsforest::{
+    self, HumusTaskCounter, NimsforestEventLog, WebhookLoadSender, WebhookTransport,
+};
+use forest_tests::wait::{wait_for_value, wait_until};
+
+use super::agreement::Journey;
+use super::commands::fail_over_and_replace_the_active_node;
+use super::deploy::{changes, wait_until_in_soil};
+use super::external::node_with_role;
+use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
+
+pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let shop = DeployedShop::deploy(forest);
+    for change in ["add ports.webhooks", "change cloud firewall"] {
+        assert!(shop.planned.iter().any(|line| line == change), "{:?}", shop.planned);
+    }
+    pay_at_each_node(forest, &shop);
+    let plain_port = (forest.nodes()[0].ip, 8081);
+    assert_eq!(forest.network().try_connect(OPERATOR_HOST, plain_port), TcpConnectOutcome::Dropped);
+
+    // Senders need a DNS record too.
+    let doctor = forest.run("doctor grove").assert_exit_code(4).json();
+    assert_eq!(doctor["findings"][0]["reason"], "client_url_failed", "{doctor:#}");
+    publish_hostname(forest);
+
+    switchover_drops_no_chat_and_refuses_no_webhook(forest, &shop);
+
+    fail_over_and_replace_the_active_node(journey);
+    pay_at_each_node(&journey.forest, &shop);
+}
+
+fn switchover_drops_no_chat_and_refuses_no_webhook(forest: &JourneyForest, shop: &DeployedShop) {
+    let standby = node_with_role(forest, "standby");
+    let sender = shop.start_payments(forest, 15);
+    // The real NimsForest would need an AI service. The last reply is sent well after the nim has finished.
+    let chats = if nimsforest::is_fake() { 1..5 } else { 0..0 };
+    shop.send_chats(forest, chats.clone(), "DELAY=1.5 SEND_DELAY=2");
+
+    forest.run_ok(&format!("node promote grove {} --timeout 5m", standby.id));
+
+    assert_one_reply_each(forest, chats);
+    assert_every_webhook_runs_once(forest, sender);
+}
+
+fn pay_at_each_node(forest: &JourneyForest, shop: &DeployedShop) {
+    for node in forest.nodes() {
+        let number = rand::random();
+        let post = || shop.post(forest, &node, Webhook::payment(number));
+        wait_for_value("the node accepts the webhook", post, Result::is_ok).unwrap();
+        wait_until_in_soil(forest, &[number]);
+    }
+}
+
+/// The [`shop`] application on a forest in the cloud.
+pub(super) struct DeployedShop {
+    transport: WebhookTransport,
+    /// The lines of the deployment's plan.
+    planned: Vec<String>,
+}
+
+impl DeployedShop {
+    /// Deploys the application, which changes nothing if an earlier step has. Its name has no DNS record yet.
+    pub(super) fn deploy(forest: &JourneyForest) -> Self {
+        shop::write_files(&forest.home().join("shop"));
+        let certificate = forest.home().join(CERTIFICATE_FILE);
+        if !certificate.exists() {
+            ExternalCa::create(forest.home()).issue(shop::HOSTNAME, 89);
+        }
+
+        // Webhooks need no NATS user, so that of an earlier step is pruned.
+        let mut apply = forest.apply_command(&shop::spec_keys());
+        let output = run_command(apply.arg("--prune").envs(shop::VARIABLES)).assert_exit_code(0);
+        Self { transport: WebhookTransport::https(&certificate), planned: changes(&output) }
+    }
+
+    /// Deploys the application with a DNS record, and waits until every node takes its webhooks.
+    pub(super) fn open(forest: &JourneyForest) -> Self {
+        let shop = Self::deploy(forest);
+        publish_hostname(forest);
+        pay_at_each_node(forest, &shop);
+        shop
+    }
+
+    /// Posts `webhook` to `node` once.
+    pub(super) fn post(
+        &self,
+        forest: &JourneyForest,
+        node: &JourneyNode,
+        webhook: Webhook,
+    ) -> anyhow::Result<()> {
+        forest.network().in_namespace(OPERATOR_HOST, || self.transport.post(node.ip, webhook))
+    }
+
+    /// Sends `text` in each of `chats`, to the nodes in turn.
+    pub(super) fn send_chats(&self, forest: &JourneyForest, chats: Range<u64>, text: &str) {
+        for (chat, node) in chats.zip(forest.nodes().iter().cycle()) {
+            self.post(forest, node, Webhook::chat(chat, text)).unwrap();
+        }
+    }
+
+    /// Starts sending payments to all nodes, and waits until they flow.
+    pub(super) fn start_payments(&self, forest: &JourneyForest, per_second: u32) -> WebhookLoadSender {
+        let transport = self.transport.clone();
+        let sender = WebhookLoadSender::start(
+            forest.network(),
+            OPERATOR_HOST,
+            transport,
+            addresses(forest),
+            per_second,
+        );
+        sender.wait_for_more();
+        sender
+    }
+}
+
+/// Points the application's name at the node of the probe's single replica, which survives every step.
+fn publish_hostname(forest: &JourneyForest) {
+    forest.set_dns_records(shop::HOSTNAME, &[forest.leader_of(SINGLE_STREAM).ip]);
+}
+
+pub(super) fn addresses(forest: &JourneyForest) -> Vec<IpAddr> {
+    forest.nodes().iter().map(|node| node.ip).collect()
+}
+
+/// Asserts that each of `chats` has got exactly one reply. The NimsForest that accepted them must have stopped.
+#[track_caller]
+pub(super) fn assert_one_reply_each(forest: &JourneyForest, chats: Range<u64>) {
+    let read_log = |node| NimsforestEventLog::read(&forest.data_dir(node).join("fake-nimsforest.jsonl"));
+    let nodes = forest.nodes();
+    let read_replies = || {
+        let mut replies: Vec<u64> = nodes.iter().flat_map(|node| read_log(node).replied_chats()).collect();
+        replies.retain(|chat| chats.contains(chat));
+        replies.sort_unstable();
+        replies
+    };
+
+    // A chat that was still in RIVER is answered by the next NimsForest.
+    let expected: Vec<u64> = chats.clone().collect();
+    let replies = wait_for_value("every chat has a reply", read_replies, |replies| {
+        expected.iter().all(|chat| replies.contains(chat))
+    });
+    assert_eq!(replies, expected, "a chat got several replies");
+}
+
+/// Stops `sender`, and asserts that none of its webhooks was refused, lost or run twice.
+#[track_caller]
+pub(super) fn assert_every_webhook_runs_once(forest: &JourneyForest, sender: WebhookLoadSender) {
+    sender.wait_for_more();
+    let stats = sender.stop();
+    let accepted = stats.accepted();
+    println!(
+        "{} webhooks were accepted, and the slowest took {:.1?}",
+        accepted.len(),
+        stats.slowest_request()
+    );
+
+    let refusals = stats.refusals();
+    assert!(refusals.is_empty(), "{} webhooks were refused: {refusals:#?}", refusals.len());
+    wait_until_in_soil(forest, &accepted);
+
+    // Duplicates within one second have the same key in KV_SOIL, so only HUMUS shows them all.
+    let client = forest.connect();
+    let mut tasks = HumusTaskCounter::default();
+    wait_until("HUMUS is readable", || tasks.refresh(&client).then_some(()));
+    assert_eq!(tasks.duplicates(&accepted), 0, "some webhooks have run twice");
+}

@@ -13,6 +13,7 @@ mod recovery;
 mod register;
 mod scale;
 mod ssh_latency;
+mod switchover;
 mod throughput;
 
 use std::process::ExitCode;
@@ -56,6 +57,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("ssh-latency", ssh_latency::run),
         ("recovery", recovery::run),
         ("failover", failover::run),
+        ("switchover", switchover::run),
         ("register", register::run),
     ];
     if let Some(name) = names.iter().find(|name| benchmarks.iter().all(|(known, _)| !selects(name, known))) {

@@ -1,0 +1,188 @@
+//! Measures what the senders of webhooks notice of `morpheus node promote`, on three NimsForest nodes in the simulated
+//! cloud. It needs root and Apache.
+//!
+//! Each run plants a forest of its own, so the builds alternate without competing for the machine.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use forest_tests::certificate::{CERTIFICATE_FILE, ExternalCa};
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::{CLI_HOST, CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
+use forest_tests::nimsforest::{WebhookLoadSender, WebhookLoadStats, WebhookTransport, shop};
+use forest_tests::wait::{round_count, wait_until};
+use forest_tests::{nats, nimsforest};
+use serde_json::Value;
+
+use crate::build::{BenchmarkedBinaries, builds_to_compare};
+
+const RUNS: u64 = 5;
+const WEBHOOKS_PER_SECOND: u32 = 15;
+/// The greatest ratio of our slowest request to the other build's longest window of refusals.
+const TARGET_RATIO: f64 = 0.65;
+
+/// What the senders noticed of one switchover, or the medians of several.
+struct SwitchoverImpact {
+    slowest_request: Duration,
+    longest_refusal_window: Duration,
+    refused_count: usize,
+}
+
+impl SwitchoverImpact {
+    fn of(stats: &WebhookLoadStats) -> Self {
+        Self {
+            slowest_request: stats.slowest_request(),
+            longest_refusal_window: stats.longest_refusal_window(),
+            refused_count: stats.refusals().len(),
+        }
+    }
+
+    fn medians(runs: &[Self]) -> Self {
+        Self {
+            slowest_request: median(runs.iter().map(|run| run.slowest_request)),
+            longest_refusal_window: median(runs.iter().map(|run| run.longest_refusal_window)),
+            refused_count: median(runs.iter().map(|run| run.refused_count)),
+        }
+    }
+
+    fn print(&self, label: &str) {
+        println!(
+            "  {label:<16} slowest request {:5.2} s  longest window of refusals {:5.2} s  refused {:3}",
+            self.slowest_request.as_secs_f64(),
+            self.longest_refusal_window.as_secs_f64(),
+            self.refused_count
+        );
+    }
+}
+
+fn median<T: Ord>(values: impl Iterator<Item = T>) -> T {
+    let mut values: Vec<T> = values.collect();
+    values.sort();
+    values.swap_remove(values.len() / 2)
+}
+
+pub(crate) fn run() -> anyhow::Result<()> {
+    let run_count = round_count(RUNS, RUNS).max(1);
+    println!(
+        "== a switchover under {WEBHOOKS_PER_SECOND} HTTPS webhooks a second ({run_count} alternating runs)"
+    );
+    if !rustix::process::geteuid().is_root() {
+        println!("  skipped: it needs root");
+        return Ok(());
+    }
+
+    let builds = builds_to_compare();
+    let mut impacts: Vec<Vec<SwitchoverImpact>> = builds.iter().map(|_| Vec::new()).collect();
+    for run in 1..=run_count {
+        for (build, runs) in builds.iter().zip(&mut impacts) {
+            let impact = SwitchoverImpact::of(&measure(build)?);
+            impact.print(&format!("{}, run {run}", build.name));
+            runs.push(impact);
+        }
+    }
+
+    let medians: Vec<_> = impacts.iter().map(|runs| SwitchoverImpact::medians(runs)).collect();
+    for (build, impact) in builds.iter().zip(&medians) {
+        impact.print(&format!("{}, median", build.name));
+    }
+    print_ratio(&medians);
+    Ok(())
+}
+
+fn print_ratio(medians: &[SwitchoverImpact]) {
+    match medians {
+        [_, before] if before.longest_refusal_window.is_zero() => {
+            println!("  the other build refused no webhook, so there is no ratio");
+        }
+        // A refusal is quick, so the slowest request would say nothing.
+        [now, _] if now.refused_count > 0 => println!("  this build refused webhooks, so it misses the goal"),
+        [now, before] => {
+            let ratio = now.slowest_request.div_duration_f64(before.longest_refusal_window);
+            println!(
+                "  slowest request now / window of refusals before: {ratio:.2} (goal: at most {TARGET_RATIO})"
+            );
+        }
+        _ => println!("  set FOREST_BEFORE to compare it with another build"),
+    }
+}
+
+/// Plants a forest with `build`, and promotes a standby node while webhooks arrive at every node.
+fn measure(build: &BenchmarkedBinaries) -> anyhow::Result<WebhookLoadStats> {
+    let forest = CloudForest::plant(build)?;
+    let transport = forest.deploy_shop()?;
+
+    let status = wait_until("the forest is healthy", || forest.run("status grove").ok());
+    let nodes = status["nodes"].as_array().context("`morpheus status` lists no nodes")?;
+    let addresses: Option<Vec<IpAddr>> = nodes.iter().map(|node| node["ip"].as_str()?.parse().ok()).collect();
+    let addresses = addresses.context("a node has no valid address")?;
+    let standby = nodes.iter().find(|node| node["health"]["role"] == "standby");
+    let standby = standby.and_then(|node| node["node_id"].as_str()).context("no node is a standby")?;
+
+    // The deployment has restarted NimsForest. These webhooks do not count, and give the forest time to settle.
+    let start_sender = || {
+        let network = forest.cloud.network();
+        WebhookLoadSender::start(network, CLI_HOST, transport.clone(), addresses.clone(), WEBHOOKS_PER_SECOND)
+    };
+    let warm_up = start_sender();
+    warm_up.wait_for_more();
+    let _ = warm_up.stop();
+
+    let sender = start_sender();
+    sender.wait_for_more();
+    forest.run(&format!("node promote grove {standby} --timeout 5m"))?;
+    sender.wait_for_more();
+    Ok(sender.stop())
+}
+
+/// A forest `grove` of three NimsForest nodes. Dropping it removes its cloud.
+struct CloudForest {
+    cloud: SimulatedCloud,
+    cli: OperatorMachineFixture,
+    morpheus: PathBuf,
+}
+
+impl CloudForest {
+    fn plant(build: &BenchmarkedBinaries) -> anyhow::Result<Self> {
+        let resolve =
+            |path: PathBuf| path.canonicalize().with_context(|| format!("failed to find {}", path.display()));
+        let cloud = SimulatedCloud::new(CloudServerSimulationMode::Machine);
+        let forest = Self { cli: cloud.cli_host(), cloud, morpheus: resolve(build.morpheus_binary())? };
+
+        forest.run(&format!(
+            "plant cloud --nodes 3 --name grove --timeout 5m --agent-binary {} --forest-binary {} \
+             --standby-binary {} --env FAKE_NIMSFOREST_NATS_SERVER --env ANTHROPIC_API_KEY",
+            resolve(build.agent_binary())?.display(),
+            nimsforest::binary().display(),
+            nats::oldest_supported().display()
+        ))?;
+        Ok(forest)
+    }
+
+    /// Deploys the application that takes the webhooks, and returns the way to reach it.
+    fn deploy_shop(&self) -> anyhow::Result<WebhookTransport> {
+        shop::write_files(&self.cli.path("shop"));
+        ExternalCa::create(self.cli.home.path()).issue(shop::HOSTNAME, 89);
+        let spec = self.cli.path("spec.yaml");
+        fs::write(&spec, format!("name: grove\n{}\n", shop::spec_keys()))
+            .with_context(|| format!("failed to write {}", spec.display()))?;
+
+        self.run("apply -f spec.yaml --timeout 5m")?;
+        Ok(WebhookTransport::https(&self.cli.path(CERTIFICATE_FILE)))
+    }
+
+    /// Runs `morpheus LINE`, and returns its output unless it fails.
+    fn run(&self, line: &str) -> anyhow::Result<Value> {
+        self.cloud.grant_ssh_access(&self.cli);
+        let args: Vec<_> = line.split_whitespace().chain(["--json", "--yes"]).collect();
+        let mut command = self.cli.command_with_binary(&self.morpheus, &args);
+        command.envs(shop::VARIABLES).env("ANTHROPIC_API_KEY", "unused");
+        command.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded());
+
+        let output = run_command(&mut command);
+        ensure!(output.code == Some(0), "`morpheus {line}` failed: {output:?}");
+        Ok(output.json())
+    }
+}

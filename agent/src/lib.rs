@@ -11,6 +11,7 @@
 )]
 
 mod agent_client;
+mod application_ports;
 mod cli;
 mod commands;
 mod config;

@@ -16,6 +16,7 @@ use forest_host::supervisor::ChildCommand;
 
 use super::output::{print_json, print_sanitized, should_use_colour, styled_table};
 use super::{CommandResult, ProcessEnv, block_on, daemon_report, preflight};
+use crate::application_ports::ApplicationPorts;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::node::{ObservedNodeState, ObservedRegistry};
@@ -123,7 +124,8 @@ async fn predict_steps(
         prediction(DryRunStepName::StateDir, preflight::check_agent_dirs(settings)),
     ];
 
-    for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
+    let deps = environment.step_deps(cache, &versions, ApplicationPorts::default());
+    for (name, step) in steps::for_one_shot_check(settings, deps) {
         let line = match (name, &agent_report) {
             (ReconcileStepName::Engine, agent_report) => {
                 predict_engine(settings, agent_report.as_ref(), &lines)

@@ -57,6 +57,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::output::{print_diagnostic, print_json};
 use self::suggestions::AgentSuggestionContext;
+use crate::application_ports::ApplicationPorts;
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::config::{AgentSettings, ConfigError};
 use crate::control::{self, ControlRequest};
@@ -148,11 +149,12 @@ impl ProcessEnv {
         &'a self,
         registry_cache: RegistryCache,
         versions: &'a BinaryVersionCache,
+        ports: ApplicationPorts,
     ) -> ReconcileStepDeps<'a> {
         let timeouts = self.registry_timeouts.clone();
         let search_path = self.search_path();
         let share_socket = self.share_socket.as_deref();
-        ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket }
+        ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket, ports }
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod services;
 
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use self::services::{ServiceStatusSenders, Services};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv};
+use crate::application_ports::{ApplicationPorts, SocketDisposal, inheritance};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
@@ -39,6 +41,7 @@ use crate::nimsforest::store_sync::sync_after_shutdown;
 use crate::nimsforest::{output_leaders, planned_stop};
 use crate::node::nimsforest::drain::DrainLimits;
 use crate::node::nimsforest::role::FailoverStatusReceiver;
+use crate::node::nimsforest::webhooks::WebhookHandle;
 use crate::node::{
     AgentInstanceInfo, CheckResults, ClusterStatus, EngineStatus, HealthCheckResult, NodeStatus,
     ObservedNetwork, ObservedNodeState, ObservedRegistry, ObservedShare, ReconcileStatsByStep,
@@ -81,6 +84,8 @@ pub(super) fn run(
     }
     witness::allow_store_traversal(settings)?;
 
+    let mut sockets =
+        inheritance::unpack_stdin().map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?;
     let lock = acquire_instance_lock(&StateFileKind::InstanceLock.path(settings))?;
     // Check again under the lock: another agent may have migrated the state since the first check.
     super::require_readable_state(&settings.state_dir)?;
@@ -91,9 +96,12 @@ pub(super) fn run(
 
     loop {
         let runtime = build_runtime().map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?;
-        let shutdown_mode = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
+        let ports = ApplicationPorts::new(sockets);
+        let shutdown_mode =
+            runtime.block_on(serve(Arc::clone(settings), common, environment, &signals, &ports));
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
+        sockets = ports.take_sockets();
 
         match shutdown_mode? {
             StopOrReloadSignal::Stop => {
@@ -104,7 +112,7 @@ pub(super) fn run(
             StopOrReloadSignal::Reload if signals.is_stop_requested() => {}
             // The exec returns only on failure. This agent then continues with the same children.
             StopOrReloadSignal::Reload => tracing::error!(
-                err = reexec(&lock, environment),
+                err = reexec(&lock, &sockets, environment),
                 "failed to re-exec the agent; the current agent keeps running"
             ),
         }
@@ -143,17 +151,21 @@ fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, AgentCliComm
     })
 }
 
-/// Execs the binary that is now at this executable's path, passing on the instance lock. Returns an error message if
-/// that fails.
-fn reexec(lock: &SingleInstanceLock, environment: &ProcessEnv) -> String {
+/// Execs the binary that is now at this executable's path, passing on the instance lock and the listening `sockets`.
+/// Returns an error message if that fails.
+fn reexec(lock: &SingleInstanceLock, sockets: &[TcpListener], environment: &ProcessEnv) -> String {
     let Some(executable) = &environment.executable else {
         return "failed to determine the path of this executable".to_owned();
     };
-    let stdin = match lock.duplicate_for_exec() {
-        Ok(stdin) => stdin,
+    let stdin = match lock.duplicate_for_exec().map(|lock| inheritance::pack(lock, sockets)) {
+        Ok(Ok(stdin)) => stdin,
+        Ok(Err(err)) => return format!("failed to pass on the listening sockets: {err}"),
         Err(err) => return format_chain(&err),
     };
+
     let err = exec_replace(executable, std::env::args_os().skip(1), stdin);
+    // The copies in standard input would keep a port open after this agent has closed it.
+    drop(inheritance::unpack_stdin());
     format!("failed to execute {}: {err}", executable.display())
 }
 
@@ -163,6 +175,7 @@ async fn serve(
     common: &CommonArgs,
     environment: &ProcessEnv,
     signals: &BlockedSignals,
+    ports: &ApplicationPorts,
 ) -> Result<StopOrReloadSignal, AgentCliCommandError> {
     let panics = watch_panics();
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
@@ -186,7 +199,7 @@ async fn serve(
 
     // The servers, and the proxies that hold their ports.
     let versions = BinaryVersionCache::default();
-    let proxy = services.start_proxies()?;
+    let proxy = services.start_proxies(ports)?;
     let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref());
 
     // The monitoring of this node and its forest.
@@ -204,7 +217,7 @@ async fn serve(
     let fence = services.start_nimsforest(&children, &desired_tx, &handover, &restarts, status.failover);
 
     // The steps, and the watcher that tells the reconciler when to check them.
-    let step_deps = environment.step_deps(cache, &versions);
+    let step_deps = environment.step_deps(cache, &versions, ports.clone());
     let (steps, registrar) = steps::build_steps(&settings, step_deps, &desired_tx, Some(restarts.clone()));
     let (_registry_watcher, registry_changes) = watch_registry(&settings, registrar.built_in_share.clone())?;
 
@@ -226,8 +239,11 @@ async fn serve(
 
     // The reconciler.
     let reload_check = reload_check(common.config.clone(), environment.executable.clone());
+    let observed = outputs.observed.subscribe();
+    let webhooks = observed.borrow().nimsforest.webhooks.clone();
     let shutdown_requests = ShutdownRequests::new(signal_requests, reload_check)
-        .with_stop_preparation(prepare_stop(Arc::clone(&settings), handover, outputs.observed.subscribe()));
+        .with_reload_preparation(finish_requests(ports.clone(), webhooks, SocketDisposal::Keep))
+        .with_stop_preparation(prepare_stop(Arc::clone(&settings), handover, observed, ports.clone()));
     let inbox = ReconcilerInbox {
         probe_results,
         registry_changes,
@@ -298,6 +314,7 @@ async fn prepare_stop(
     settings: Arc<AgentSettings>,
     handover: ShutdownHandover,
     observed: watch::Receiver<ObservedNodeState>,
+    ports: ApplicationPorts,
 ) {
     output_leaders::hand_over_before_stop(&settings, &observed).await;
 
@@ -312,10 +329,13 @@ async fn prepare_stop(
     if let Some(pid) = remaining_pid {
         planned_stop::prepare_urgent_stop(&observed, pid).await;
     }
-    let engine_pid = observed.borrow().engine.pid();
-    if let Some(pid) = engine_pid {
-        planned_stop::hold_webhooks_until_exit(&nimsforest.webhooks, pid).await;
-    }
+    finish_requests(ports, nimsforest.webhooks, SocketDisposal::Close).await;
+}
+
+/// Lets the requests to this node's ports finish, and then the webhooks of other nodes that it is delivering.
+async fn finish_requests(ports: ApplicationPorts, webhooks: WebhookHandle, disposal: SocketDisposal) {
+    ports.stop_accepting(disposal).await;
+    webhooks.hold_until_agent_exits().await;
 }
 
 /// Starts the supervisors of the child processes, each with its checks before a start.

@@ -92,35 +92,7 @@ pub(super) async fn accept(
 ) -> Infallible {
     let tls = tls.into();
     let serve = move |stream, peer| serve_connection(stream, peer, app.clone(), tls.clone(), limits.timeouts);
-    accept_within_limits(listener, limits.connections, serve).await
-}
-
-/// Runs `serve` in a task for each connection and its peer's address, and aborts the tasks that `limits` evict. Dropping
-/// the future closes all connections.
-#[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
-pub async fn accept_within_limits<F>(
-    listener: TcpListener,
-    limits: ConnLimits,
-    serve: impl Fn(TcpStream, SocketAddr) -> F,
-) -> Infallible
-where
-    F: Future<Output = ()> + Send + 'static,
-{
-    let mut connections = ConnectionTasks::new(limits);
-    loop {
-        tokio::select! {
-            accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => connections.admit(peer, serve(stream, peer)).await,
-                Err(err) if is_client_disconnect(&err) => {}
-                Err(err) => {
-                    let port = listener.local_addr().ok().map(|address| address.port());
-                    tracing::warn!(port, %err, "failed to accept a connection; retrying");
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                }
-            },
-            Some(finished) = connections.tasks.join_next_with_id() => connections.remove_finished(finished),
-        }
-    }
+    ConnectionTasks::new(limits.connections).accept(&listener, serve).await
 }
 
 /// Returns whether an accept error means that the client disconnected before it was accepted.
@@ -129,8 +101,8 @@ fn is_client_disconnect(err: &io::Error) -> bool {
     matches!(err.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-/// The open connections to a port and the tasks that serve them.
-struct ConnectionTasks {
+/// The open connections to a port and the tasks that serve them. Dropping this closes all connections.
+pub struct ConnectionTasks {
     limiter: ConnLimiter<Id>,
     handles: HashMap<Id, AbortHandle>,
     tasks: JoinSet<()>,
@@ -138,8 +110,42 @@ struct ConnectionTasks {
 }
 
 impl ConnectionTasks {
-    fn new(limits: ConnLimits) -> Self {
+    pub fn new(limits: ConnLimits) -> Self {
         Self { limiter: ConnLimiter::new(limits), handles: HashMap::new(), tasks: JoinSet::new(), limits }
+    }
+
+    /// Runs `serve` in a task for each new connection and its peer's address, and aborts the tasks that the limits evict.
+    #[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
+    pub async fn accept<F>(
+        &mut self,
+        listener: &TcpListener,
+        serve: impl Fn(TcpStream, SocketAddr) -> F,
+    ) -> Infallible
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        loop {
+            tokio::select! {
+                accepted = listener.accept() => match accepted {
+                    Ok((stream, peer)) => self.admit(peer, serve(stream, peer)).await,
+                    Err(err) if is_client_disconnect(&err) => {}
+                    Err(err) => {
+                        let port = listener.local_addr().ok().map(|address| address.port());
+                        tracing::warn!(port, %err, "failed to accept a connection; retrying");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                },
+                Some(finished) = self.tasks.join_next_with_id() => self.remove_finished(finished),
+            }
+        }
+    }
+
+    /// Waits for the connections to end, and cuts those that are still open after `grace_period`.
+    pub async fn close(mut self, grace_period: Duration) {
+        let finish = async { while self.tasks.join_next().await.is_some() {} };
+        if timeout(grace_period, finish).await.is_err() {
+            self.tasks.shutdown().await;
+        }
     }
 
     /// Serves a new connection, closing another one if a connection limit is reached.

@@ -20,7 +20,7 @@ mod server;
 mod timeout;
 mod tls;
 
-pub use accept::{accept_within_limits, listen, serve_plain_connection};
+pub use accept::{ConnectionTasks, listen, serve_plain_connection};
 pub use conn_limit::ConnLimits;
 pub use report::{HttpCallerTrustLevel, build_report, full_report, redact_peer_report};
 pub use server::{router, serve};

@@ -20,7 +20,10 @@ pub struct ShutdownRequests {
     running_checks: FuturesUnordered<BoxFuture<'static, anyhow::Result<()>>>,
     /// Work that must finish before the agent stops. The reconciler keeps running in the meantime.
     stop_preparation: BoxFuture<'static, ()>,
-    is_stop_requested: bool,
+    /// The same before a reload.
+    reload_preparation: BoxFuture<'static, ()>,
+    /// The request whose preparation has started.
+    accepted: Option<StopOrReloadSignal>,
 }
 
 impl ShutdownRequests {
@@ -31,7 +34,8 @@ impl ShutdownRequests {
             reload_check,
             running_checks: FuturesUnordered::new(),
             stop_preparation: std::future::ready(()).boxed(),
-            is_stop_requested: false,
+            reload_preparation: std::future::ready(()).boxed(),
+            accepted: None,
         }
     }
 
@@ -40,17 +44,27 @@ impl ShutdownRequests {
         Self { stop_preparation: preparation.boxed(), ..self }
     }
 
+    /// Delays a reload until `preparation` has finished. It starts when the reload has passed its check.
+    pub fn with_reload_preparation(self, preparation: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self { reload_preparation: preparation.boxed(), ..self }
+    }
+
     /// Waits until the agent must exit. Cancel safe.
     ///
     /// # Errors
     /// Fails with the reason if a reload was refused. The agent then keeps running.
     pub(super) async fn next(&mut self) -> anyhow::Result<StopOrReloadSignal> {
-        if !self.is_stop_requested && self.next_request().await? == StopOrReloadSignal::Reload {
-            return Ok(StopOrReloadSignal::Reload);
+        let request = match self.accepted {
+            Some(request) => request,
+            None => self.next_request().await?,
+        };
+        self.accepted = Some(request);
+
+        match request {
+            StopOrReloadSignal::Stop => (&mut self.stop_preparation).await,
+            StopOrReloadSignal::Reload => (&mut self.reload_preparation).await,
         }
-        self.is_stop_requested = true;
-        (&mut self.stop_preparation).await;
-        Ok(StopOrReloadSignal::Stop)
+        Ok(request)
     }
 
     async fn next_request(&mut self) -> anyhow::Result<StopOrReloadSignal> {

@@ -20,13 +20,13 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
-use crate::health::{ConnLimits, accept_within_limits};
+use crate::application_ports::ApplicationPort;
 
 /// Maximum time from accepting a connection to the end of its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,14 +53,13 @@ pub struct TlsProxy {
 }
 
 impl TlsProxy {
-    /// Serves `listener` on a new thread.
+    /// Serves `port` on a new thread.
     ///
     /// # Errors
     /// Fails if the certificate or its key is unusable, or if no thread can be started.
-    pub fn start(listener: TcpListener, config: TlsProxyConfig) -> anyhow::Result<Self> {
+    pub fn start(port: ApplicationPort, config: TlsProxyConfig) -> anyhow::Result<Self> {
         let (handler, handler_rx) = watch::channel(Arc::new(ConnectionHandler::new(config)?));
-        // The socket must leave this runtime, or the main thread would still wake up for each connection.
-        let task = serve_port(listener.into_std()?, handler_rx);
+        let task = serve_port(port, handler_rx);
         let guard = spawn_on_own_thread("tls-port", task).context("failed to start a thread")?;
         Ok(Self { handler, _stop_on_drop: guard })
     }
@@ -85,15 +84,7 @@ impl TlsProxy {
     }
 }
 
-async fn serve_port(listener: std::net::TcpListener, handler: watch::Receiver<Arc<ConnectionHandler>>) {
-    let listener = match TcpListener::from_std(listener) {
-        Ok(listener) => listener,
-        Err(err) => {
-            tracing::warn!(%err, "failed to move a TLS port to its thread");
-            return;
-        }
-    };
-
+async fn serve_port(port: ApplicationPort, handler: watch::Receiver<Arc<ConnectionHandler>>) {
     let serve = move |client: TcpStream, peer: SocketAddr| {
         let handler = Arc::clone(&handler.borrow());
         async move {
@@ -103,7 +94,8 @@ async fn serve_port(listener: std::net::TcpListener, handler: watch::Receiver<Ar
         }
     };
 
-    match accept_within_limits(listener, ConnLimits::for_application_port(), serve).await {}
+    let Err(err) = port.serve(serve).await;
+    tracing::warn!(%err, "failed to serve a TLS port");
 }
 
 /// Serves the connections that arrive while one configuration is current.

@@ -6,9 +6,11 @@ use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
 use jiff::Timestamp;
 use rustls::{ClientConnection, StreamOwned};
 use tokio::io::duplex;
-use tokio::net::TcpSocket;
+use tokio::net::{TcpListener, TcpSocket};
 
 use super::*;
+use crate::application_ports::{ApplicationPortKind, ApplicationPorts};
+use crate::health::ConnLimits;
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -36,10 +38,11 @@ struct ProxiedConnection {
 impl ProxyFixture {
     fn start() -> Self {
         let application = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let listener = crate::health::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
-        let address = listener.local_addr().unwrap();
+        let any_port = (Ipv4Addr::LOCALHOST, 0).into();
+        let port = ApplicationPorts::default().open(ApplicationPortKind::Tls, any_port).unwrap();
+        let address = port.address();
         let config = config_with_new_key(application.local_addr().unwrap().port());
-        Self { proxy: TlsProxy::start(listener, config).unwrap(), address, application }
+        Self { proxy: TlsProxy::start(port, config).unwrap(), address, application }
     }
 
     /// Connects a client that accepts only the certificate of `config`.

@@ -9,6 +9,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::application_ports::ApplicationPorts;
 use crate::commands::AgentCliCommandError;
 use crate::config::AgentSettings;
 use crate::data::replica_restore::ReplicaCountRestorer;
@@ -101,8 +102,14 @@ impl Services {
     }
 
     /// Starts the webhook service, and the client proxy unless the engine listens on `listen.client` itself.
-    pub(super) fn start_proxies(&mut self) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
+    pub(super) fn start_proxies(
+        &mut self,
+        ports: &ApplicationPorts,
+    ) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
+        self.spawn(ports.clone().close_unclaimed());
+
         let webhooks = WebhookService {
+            ports: ports.clone(),
             settings: Arc::clone(&self.settings),
             observed: self.observed.clone(),
             status_updates: self.status_updates.clone(),

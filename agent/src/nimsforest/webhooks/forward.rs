@@ -7,8 +7,10 @@ use std::time::Duration;
 use async_nats::client::RequestErrorKind;
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
+use axum::http::header::CONNECTION;
 use axum::http::uri::PathAndQuery;
+use axum::http::{HeaderValue, StatusCode};
+use axum::middleware::map_response_with_state;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use forest_basics::wait::Poller;
@@ -23,6 +25,7 @@ use super::message::{
     MAX_BODY_BYTES, OFFER_SUBJECT, REQUEST_SUBJECT_PREFIX, RelayedRequestHead, RelayedResponseHead, decode,
     decode_headers, encode, encode_headers,
 };
+use crate::application_ports::ApplicationPorts;
 use crate::node::nimsforest::webhooks::{RunningWebhook, WebhookHandle};
 
 /// Maximum time for which a request waits for an operational NimsForest. GitHub gives up after ten seconds.
@@ -72,7 +75,7 @@ struct Admission {
 }
 
 /// Returns the HTTP service, which sends every request through this node's client port `server`.
-pub(super) fn router(server: SocketAddr, handle: WebhookHandle) -> Router {
+pub(super) fn router(server: SocketAddr, handle: WebhookHandle, ports: ApplicationPorts) -> Router {
     let forwarder = WebhookForwarder {
         server,
         handle,
@@ -81,7 +84,16 @@ pub(super) fn router(server: SocketAddr, handle: WebhookHandle) -> Router {
         offer_turn: Mutex::default(),
         offer_accepted: Notify::new(),
     };
-    Router::new().fallback(forward).with_state(Arc::new(forwarder))
+    let service = Router::new().fallback(forward).with_state(Arc::new(forwarder));
+    service.layer(map_response_with_state(ports, close_while_stopping))
+}
+
+/// Keeps a sender from reusing a connection that is about to be cut, which could cost it a request.
+async fn close_while_stopping(State(ports): State<ApplicationPorts>, mut response: Response) -> Response {
+    if ports.is_stopping() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 /// Handles one request. The HTTP server drops this future if the sender closes its connection.

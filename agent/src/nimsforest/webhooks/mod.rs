@@ -30,8 +30,9 @@ use forest_host::own_thread::run_on_own_thread;
 use tokio::sync::watch;
 
 use super::watchdog::wait_for;
+use crate::application_ports::{ApplicationPort, ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
-use crate::health::{self, ConnLimits, ConnTimeouts};
+use crate::health::{self, ConnTimeouts};
 use crate::node::nimsforest::startup::parse_go_listen_address;
 use crate::node::nimsforest::webhooks::WebhookHandle;
 use crate::node::{NodeStatus, ObservedNodeState};
@@ -46,6 +47,7 @@ const TIMEOUTS: ConnTimeouts =
 #[derive(Clone)]
 pub struct WebhookService {
     pub settings: Arc<AgentSettings>,
+    pub ports: ApplicationPorts,
     pub observed: watch::Receiver<ObservedNodeState>,
     pub status_updates: watch::Receiver<Arc<NodeStatus>>,
 }
@@ -115,7 +117,7 @@ impl WebhookService {
     /// Listens on the webhook address, and follows changes of the variable that sets it.
     async fn accept_webhooks(&self, handle: &WebhookHandle) -> Infallible {
         let poller = Poller::without_timeout(self.settings.poll_interval.max(Duration::from_secs(1)));
-        let app = forward::router(self.settings.listen.client, handle.clone());
+        let app = forward::router(self.settings.listen.client, handle.clone(), self.ports.clone());
 
         // The firewall may be all that limits the senders.
         let mut observed = self.observed.clone();
@@ -123,9 +125,9 @@ impl WebhookService {
 
         loop {
             let address = self.configured_address().await;
-            let listener = address.as_deref().map(|address| self.listen(address)).transpose();
-            handle.set_listen_fault(listener.as_ref().err().cloned());
-            let Ok(Some(listener)) = listener else {
+            let port = address.as_deref().map(|address| self.listen(address)).transpose();
+            handle.set_listen_fault(port.as_ref().err().cloned());
+            let Ok(Some(port)) = port else {
                 poller.pause().await;
                 continue;
             };
@@ -134,13 +136,16 @@ impl WebhookService {
             let address_changed =
                 async { while poller.pause().await && self.configured_address().await == address {} };
             tokio::select! {
-                never = health::accept_within_limits(listener, ConnLimits::for_application_port(), serve) => match never {},
+                Err(err) = port.serve(serve) => {
+                    tracing::warn!(%err, "failed to serve the webhook port; retrying");
+                    poller.pause().await;
+                }
                 () = address_changed => {}
             }
         }
     }
 
-    fn listen(&self, address: &str) -> Result<tokio::net::TcpListener, Fault> {
+    fn listen(&self, address: &str) -> Result<ApplicationPort, Fault> {
         let fault = |cause: &str| {
             let summary = "the agent cannot listen for webhooks";
             Fault::new(Reason::NimsforestPortTaken, format!("{summary} on {address}: {cause}"))
@@ -154,7 +159,7 @@ impl WebhookService {
         if parsed.port() == self.settings.nimsforest_webhook_listen().port() {
             return Err(fault("NimsForest itself listens on that port").with_remedy(remedy));
         }
-        health::listen(parsed).map_err(|err| fault(&err.to_string()))
+        self.ports.open(ApplicationPortKind::Webhook, parsed).map_err(|err| fault(&err.to_string()))
     }
 
     /// Returns the address on which this node accepts webhooks, or `None` if NimsForest has no configuration file or the

@@ -37,14 +37,19 @@ impl WebhookHandle {
     /// Holds the requests that need this node's server until the result is dropped. Returns when the running ones have
     /// finished, or after five seconds.
     pub async fn hold(&self) -> WebhookHold {
-        self.gate.send_modify(|gate| gate.hold_count += 1);
         let hold = WebhookHold(self.gate.clone());
+        self.hold_until_agent_exits().await;
+        hold
+    }
+
+    /// Holds requests like [`Self::hold`], but for good.
+    pub async fn hold_until_agent_exits(&self) {
+        self.gate.send_modify(|gate| gate.hold_count += 1);
 
         let mut updates = self.gate.subscribe();
         if timeout(FINISH_TIMEOUT, updates.wait_for(|gate| gate.running_count == 0)).await.is_err() {
             tracing::warn!("timed out waiting for running webhooks");
         }
-        hold
     }
 
     /// Returns the reason why this node cannot listen for webhooks.

@@ -41,6 +41,7 @@ use forest_jetstream::client::AccountLogins;
 use forest_shared_file::RegistryTimeouts;
 use sha2::{Digest, Sha256};
 
+use crate::application_ports::ApplicationPorts;
 use crate::config::AgentSettings;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
@@ -87,6 +88,7 @@ pub struct ReconcileStepDeps<'a> {
     pub versions: &'a BinaryVersionCache,
     /// Socket of the mount helper, if this process is not allowed to mount the share itself.
     pub share_socket: Option<&'a Path>,
+    pub ports: ApplicationPorts,
 }
 
 /// Builds all reconcile steps for a command that checks only once. These steps do not wait, and assume that the share
@@ -104,7 +106,7 @@ pub fn build_steps(
     supervisor_tx: &DesiredRunSender,
     restarts: Option<PlannedRestartCoordinator>,
 ) -> (OrderedSteps, NodeRegistrar) {
-    let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
+    let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket, ports } = deps;
     let cached = registry_cache.registry();
     let binaries = BinaryDownloadStep::new(settings);
     let is_daemon = restarts.is_some();
@@ -157,7 +159,10 @@ pub fn build_steps(
         (ReconcileStepName::Witness, Arc::new(witness)),
         (ReconcileStepName::Engine, Arc::new(engine)),
         (ReconcileStepName::Ingress, Arc::new(ingress)),
-        (ReconcileStepName::TlsPorts, Arc::new(tls_ports::TlsPortsReconcileStep::new(Arc::clone(settings)))),
+        (
+            ReconcileStepName::TlsPorts,
+            Arc::new(tls_ports::TlsPortsReconcileStep::new(Arc::clone(settings), ports)),
+        ),
     ];
     (steps, registrar)
 }

@@ -16,8 +16,8 @@ use forest_core::streams::format_count;
 use tokio::net::TcpSocket;
 
 use super::blocking::run_blocking;
+use crate::application_ports::{ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
-use crate::health;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedSecrets, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::{EngineProperties, launch_options};
@@ -27,6 +27,7 @@ use crate::tls_proxy::{TlsProxy, TlsProxyConfig};
 #[derive(Clone)]
 pub struct TlsPortsReconcileStep {
     settings: Arc<AgentSettings>,
+    ports: ApplicationPorts,
     /// The proxies, by the port on which they listen.
     proxies: Arc<Mutex<BTreeMap<u16, TlsProxy>>>,
 }
@@ -51,8 +52,8 @@ struct DesiredTlsPorts {
 }
 
 impl TlsPortsReconcileStep {
-    pub fn new(settings: Arc<AgentSettings>) -> Self {
-        Self { settings, proxies: Arc::default() }
+    pub fn new(settings: Arc<AgentSettings>, ports: ApplicationPorts) -> Self {
+        Self { settings, ports, proxies: Arc::default() }
     }
 
     /// Returns the proxies, after forgetting any whose thread has ended.
@@ -101,7 +102,8 @@ impl TlsPortsReconcileStep {
         tls_port: u16,
         observed: &TlsPortsStepInputs,
     ) -> Result<(), Fault> {
-        if self.running_proxies().contains_key(&tls_port) {
+        let address = self.listen_address(tls_port);
+        if self.running_proxies().contains_key(&tls_port) || self.ports.has_inherited(address) {
             return Ok(());
         }
         if observed.network.firewall_document != observed.share.document_version() {
@@ -109,7 +111,6 @@ impl TlsPortsReconcileStep {
             return Err(Fault::new(Reason::FirewallDrifted, message));
         }
 
-        let address = self.listen_address(tls_port);
         let Err(err) = try_bind(address) else { return Ok(()) };
         let fault = tls_port_fault(format!("cannot listen on {address} for ports.{name}: {err}"));
         Err(match err.kind() {
@@ -130,8 +131,8 @@ impl TlsPortsReconcileStep {
             return proxy.reconfigure(config);
         }
 
-        let listener = health::listen(self.listen_address(tls_port))?;
-        proxies.insert(tls_port, TlsProxy::start(listener, config)?);
+        let port = self.ports.open(ApplicationPortKind::Tls, self.listen_address(tls_port))?;
+        proxies.insert(tls_port, TlsProxy::start(port, config)?);
         Ok(())
     }
 }

@@ -35,6 +35,7 @@ use crate::host::panics::{reload_after_panic, watch_panics};
 use crate::host::state_file::{StateFileKind, format};
 use crate::logging;
 use crate::membership::store_identity;
+use crate::nimsforest::planned_stop::NextStart;
 use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::sync_after_shutdown;
@@ -327,7 +328,7 @@ async fn prepare_stop(
 
     let remaining_pid = observed.borrow().nimsforest.runs.pid();
     if let Some(pid) = remaining_pid {
-        planned_stop::prepare_urgent_stop(&observed, pid).await;
+        planned_stop::prepare_urgent_stop(&observed, pid, &NextStart::Unprepared).await;
     }
     finish_requests(ports, nimsforest.webhooks, SocketDisposal::Close).await;
 }

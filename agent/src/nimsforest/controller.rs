@@ -19,20 +19,20 @@ use forest_jetstream::mover::{
 use forest_jetstream::system::{self, MetaGroup};
 use forest_shared_file::{Clock, SystemClock};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::down_nodes::DownNodeDetector;
 use super::fence::{KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest};
 use super::leader_announcement::run_leader_announcement;
 use super::lease::keeper::{LeaderLeaseKeeper, LeaseReleaseCause};
-use super::lease::stream::{LeaderLeaseStreamClient, StoredPromoteRequest};
+use super::lease::stream::{LeaderLeaseStreamClient, LeaseReleaseNotices, StoredPromoteRequest};
 use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
     FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction,
     NimsforestStopReason, RaftGroupId, RunningEngineKind, next_failover_action, scale_up_before_start,
 };
-use super::planned_stop;
+use super::planned_stop::{self, NextStart};
 use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
@@ -76,6 +76,7 @@ struct NimsforestFailoverController {
     stop_preparation: NimsforestStopPreparation,
     cached_client: CachedNatsClient,
     cached_system_client: CachedNatsClient,
+    release_notices: LeaseReleaseNotices,
     down_nodes: DownNodeDetector,
     /// Sequence number of the last request to move NimsForest to another node, and the time at which it was first seen.
     last_promote_request: Option<(u64, Duration)>,
@@ -135,7 +136,6 @@ impl ForestMembers {
 }
 
 /// Runs the failover controller, lease renewal and port discovery for the lifetime of the agent.
-#[expect(clippy::disallowed_methods, reason = "the controller is a periodic task")]
 pub async fn run_failover_controller(
     keeper: Arc<LeaderLeaseKeeper>,
     observed: watch::Receiver<ObservedNodeState>,
@@ -165,6 +165,7 @@ pub async fn run_failover_controller(
         stop_preparation: NimsforestStopPreparation::new(restarts),
         cached_client: CachedNatsClient::default(),
         cached_system_client: CachedNatsClient::default(),
+        release_notices: LeaseReleaseNotices::default(),
         down_nodes: DownNodeDetector::default(),
         last_promote_request: None,
         pending_leaders: PendingMetaLeaderTransfers::default(),
@@ -198,7 +199,7 @@ pub async fn run_failover_controller(
                 )
             );
             if !is_next_action_due || controller.last_action == previous_action {
-                sleep(controller.poll_delay()).await;
+                controller.wait_for_event(&current, &mut updates).await;
             }
 
             if observed.borrow().engine.pid() != pid {
@@ -271,6 +272,26 @@ impl Drop for NimsforestFailoverController {
 }
 
 impl NimsforestFailoverController {
+    /// Waits until the lease has been released or the engine is no longer as in `previous`, but no longer than the poll
+    /// interval.
+    async fn wait_for_event(
+        &mut self,
+        previous: &ObservedNodeState,
+        updates: &mut watch::Receiver<ObservedNodeState>,
+    ) {
+        let delay = self.poll_delay();
+        let engine =
+            |observed: &ObservedNodeState| (observed.engine.pid(), running_process(&self.settings, observed));
+
+        let event = async {
+            tokio::select! {
+                () = self.release_notices.next() => {}
+                () = wait_for(updates, |latest| engine(latest) != engine(previous)) => {}
+            }
+        };
+        let _ = timeout(delay, event).await;
+    }
+
     /// Returns the delay before the next iteration, which ends no later than another node's lease.
     fn poll_delay(&self) -> Duration {
         let is_preparing = match &self.last_action {
@@ -316,6 +337,7 @@ impl NimsforestFailoverController {
             return self.decide_role(observed, &self.keeper.tracker(), &nodes, None, None);
         };
 
+        self.release_notices.follow(&nats).await;
         let lease_stream = LeaderLeaseStreamClient::new(nats.clone());
         self.keeper.read(&lease_stream).await;
         let tracker = self.keeper.tracker();
@@ -371,7 +393,7 @@ impl NimsforestFailoverController {
 
         // Refresh the observed state and the lease, because the requests above may have been slow.
         let mut observed = latest.borrow().clone();
-        self.refresh_meta_group(&mut observed, &tracker).await;
+        self.refresh_meta_group(&mut observed, &tracker, promote_target.is_some()).await;
         let observed = &observed;
         let tracker = self.keeper.tracker();
         self.decide_role(observed, &tracker, &nodes, contents.as_ref(), promote_target.as_deref());
@@ -467,12 +489,17 @@ impl NimsforestFailoverController {
 
     /// Refreshes the meta group in `observed` if the next failover decision depends on it. The observed value may be a
     /// poll interval old, and older while the probes wait for a node that is down.
-    async fn refresh_meta_group(&mut self, observed: &mut ObservedNodeState, tracker: &LeaderLeaseTracker) {
+    async fn refresh_meta_group(
+        &mut self,
+        observed: &mut ObservedNodeState,
+        tracker: &LeaderLeaseTracker,
+        has_promote_request: bool,
+    ) {
         let is_standby = running_process(&self.settings, observed) == RunningEngineKind::Standby;
         let meta_group = if is_standby && (tracker.held().is_some() || !self.down_nodes.names().is_empty()) {
             self.fetch_meta_group(observed).await
         } else {
-            self.fetch_meta_leader(observed, tracker).await
+            self.fetch_meta_leader(observed, tracker, has_promote_request).await
         };
         if meta_group.is_some() {
             observed.cluster.view =
@@ -495,12 +522,13 @@ impl NimsforestFailoverController {
         &self,
         observed: &ObservedNodeState,
         tracker: &LeaderLeaseTracker,
+        has_promote_request: bool,
     ) -> Option<MetaGroup> {
         let group = observed.cluster.view.meta_group.as_ref()?;
         let lease = tracker.last_lease().map(|stored| &stored.lease);
         let depends_on_leader =
             |lease: &LeaderLease| lease.holder == group.leader || !lease.requested_meta_leader.is_empty();
-        if !lease.is_some_and(depends_on_leader) && self.pending_leaders.is_empty() {
+        if !lease.is_some_and(depends_on_leader) && self.pending_leaders.is_empty() && !has_promote_request {
             return None;
         }
 
@@ -713,6 +741,18 @@ impl NimsforestFailoverController {
         Ok(())
     }
 
+    fn stop_when_idle(&self, observed: &ObservedNodeState, kill_delay: Duration, next_start: NextStart) {
+        if let Some(pid) = nimsforest_pid(observed) {
+            planned_stop::stop_when_idle(
+                &self.supervisor_tx,
+                &self.gatherer.observed,
+                pid,
+                kill_delay,
+                next_start,
+            );
+        }
+    }
+
     async fn apply_action(
         &mut self,
         observed: &ObservedNodeState,
@@ -720,15 +760,18 @@ impl NimsforestFailoverController {
         action: &NimsforestFailoverAction,
     ) -> NatsResult<()> {
         match action {
-            NimsforestFailoverAction::Stop(
-                NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaChange,
-            ) => {
-                let Some(pid) = nimsforest_pid(observed) else { return Ok(()) };
+            NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(successor)) => {
+                let next_start = NextStart::Switchover {
+                    node: self.settings.node.to_string(),
+                    successor: successor.clone(),
+                    is_urgent: self.shutdown.is_requested(),
+                };
+                self.stop_when_idle(observed, KILL_DELAY, next_start);
+                Ok(())
+            }
+            NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange) => {
                 // No other node is waiting for the lease, so the server gets more time to flush its state.
-                let restarts_here =
-                    *action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
-                let kill_delay = if restarts_here { STORE_CLOSE_TIMEOUT } else { KILL_DELAY };
-                planned_stop::stop_when_idle(&self.supervisor_tx, &self.gatherer.observed, pid, kill_delay);
+                self.stop_when_idle(observed, STORE_CLOSE_TIMEOUT, NextStart::InPlace);
                 Ok(())
             }
             NimsforestFailoverAction::CreateStreams(replicas) => {

@@ -15,6 +15,8 @@
 //! bound to `decomposer`, and the standby server has transferred its leaderships ([`streams`]). Whenever NimsForest
 //! exits, the standby server returns and the cycle repeats. Messages wait in the [`holding`] stream until NimsForest
 //! can process them. Once it runs, the leaders of the streams that it writes to return to its node (`output_leaders`).
+//!
+//! A [`planned_stop`] first lets NimsForest finish its work ([`drain`]), and reports what it could not ([`lost_work`]).
 
 pub mod controller;
 mod down_nodes;
@@ -22,6 +24,7 @@ pub(crate) mod drain;
 pub(crate) mod fence;
 pub mod holding;
 mod leader_announcement;
+mod leader_evacuation;
 pub mod lease;
 pub(crate) mod lost_work;
 pub(crate) mod output_leaders;

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! A standby node that still leads one of the streams asks for a transfer before a planned stop. If the active node has
-//! no replica, which takes more than three nodes, another standby becomes the leader.
+//! no replica, which takes more than three nodes, another standby becomes the leader. The same pause also serves to move
+//! the leaders of `RIVER` and its consumers off that node ([`super::leader_evacuation`]).
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -29,6 +30,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::drain::NimsforestInput;
+use super::leader_evacuation::{evacuate_leaders, leads_input};
 use super::stream_status::StreamStatus;
 use super::streams::{self, HUMUS, SOIL, has_current_replica_on};
 use crate::config::AgentSettings;
@@ -127,11 +129,11 @@ impl<'a> OutputLeaderKeeper<'a> {
                 transfers.push((stream, successor));
             }
         }
-        if transfers.is_empty() {
+        if transfers.is_empty() && stopping_node.is_none() {
             return;
         }
 
-        let result = self.transfer_when_idle(&transfers).await;
+        let result = self.transfer_when_idle(&transfers, stopping_node).await;
         self.input.resume().await;
 
         let Err(err) = result else {
@@ -151,8 +153,13 @@ impl<'a> OutputLeaderKeeper<'a> {
         self.retry_delay = (self.retry_delay * RETRY_DELAY_FACTOR).min(MAX_RETRY_DELAY);
     }
 
-    /// Pauses NimsForest's input, and gives each stream in `transfers` the leader that it is paired with.
-    async fn transfer_when_idle(&mut self, transfers: &[(&StreamStatus, &str)]) -> anyhow::Result<()> {
+    /// Pauses NimsForest's input, and gives each stream in `transfers` the leader that it is paired with. Then takes the
+    /// other leaders off `stopping_node`.
+    async fn transfer_when_idle(
+        &mut self,
+        transfers: &[(&StreamStatus, &str)],
+        stopping_node: Option<&str>,
+    ) -> anyhow::Result<()> {
         // The pause does not wait for the inventory, so that NimsForest queues little of the backlog after a start.
         let (drained, inventory) =
             tokio::join!(self.input.pause_until_idle(IDLE_TIMEOUT), self.gatherer.gather_current());
@@ -162,6 +169,11 @@ impl<'a> OutputLeaderKeeper<'a> {
         let mut result = Ok(());
         for (stream, successor) in transfers {
             result = result.and(transfer_leader(nats, &inventory, stream, successor).await);
+        }
+
+        if let Some(node) = stopping_node.filter(|_| result.is_ok()) {
+            let webhooks = self.gatherer.observed.borrow().nimsforest.webhooks.clone();
+            drop(evacuate_leaders(nats, &[node], &webhooks).await);
         }
         result
     }
@@ -229,7 +241,7 @@ fn has_intact_replica(inventory: &StreamInventory, stream: &StreamStatus, node: 
     replica.suspicion.is_none() && !is_unfilled
 }
 
-/// Has the active node take the leaders of `HUMUS` and `KV_SOIL` off this node's standby server, which is about to stop.
+/// Has the active node take the leaders of NimsForest's streams off this node's standby server, which is about to stop.
 ///
 /// It does nothing on any other node, and takes at most 30 seconds. A failure is logged, and does not prevent the stop.
 pub(crate) async fn hand_over_before_stop(
@@ -248,12 +260,12 @@ pub(crate) async fn hand_over_before_stop(
 
     match timeout(STOP_DELAY_LIMIT, announce_stop(settings)).await {
         Ok(Ok(())) => {}
-        Ok(Err(err)) => tracing::info!("failed to hand over the leaders of {HUMUS} and {SOIL}: {err:#}"),
-        Err(_) => tracing::warn!("timed out handing over the leaders of {HUMUS} and {SOIL}"),
+        Ok(Err(err)) => tracing::info!("failed to hand over the leaders of NimsForest's streams: {err:#}"),
+        Err(_) => tracing::warn!("timed out handing over the leaders of NimsForest's streams"),
     }
 }
 
-/// Repeats the notice until this node leads neither stream, or NimsForest does not run. One notice is not enough, because
+/// Repeats the notice until this node leads no input or output, or NimsForest does not run. One notice is not enough, because
 /// under traffic there are moments at which no follower is current.
 async fn announce_stop(settings: &AgentSettings) -> anyhow::Result<()> {
     let node = settings.node.as_str();
@@ -262,8 +274,8 @@ async fn announce_stop(settings: &AgentSettings) -> anyhow::Result<()> {
     let can_hand_over = |stream: &StreamStatus| stream.leader.as_deref() == Some(node) && stream.replicas > 1;
     let mut failed_queries = 0;
     loop {
-        match fetch_output_streams(&nats).await {
-            Ok(outputs) if outputs.iter().any(can_hand_over) => {}
+        match tokio::try_join!(fetch_output_streams(&nats), leads_input(&nats, node)) {
+            Ok((outputs, leads_input)) if leads_input || outputs.iter().any(can_hand_over) => {}
             Ok(_) => return Ok(()),
             Err(err) if failed_queries == MAX_QUERY_RETRIES => return Err(err.into()),
             Err(_) => failed_queries += 1,

@@ -307,8 +307,8 @@ fn plan_succession(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailo
     NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()))
 }
 
-/// Returns the action of a standby node. The first current node other than `holder` manages meta leadership. It moves
-/// leadership from the holder to itself, or temporarily to the node named in the lease.
+/// Returns the action of a standby node. The first current node that neither runs NimsForest nor is about to manages meta
+/// leadership. It moves leadership from those two to itself, or temporarily to the node named in the lease.
 ///
 /// A restarted server replays from its last meta snapshot. It takes a snapshot once a minute, when it becomes leader,
 /// and on shutdown unless it is a leader that is catching up a follower. If its snapshot shows it holding the only
@@ -323,8 +323,9 @@ fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailover
     let Some(group) = inputs.group else {
         return standby_wait;
     };
-    let mut others = inputs.nodes.iter().filter(|node| *node != holder && group.has_current_member(node));
-    if others.next().is_none_or(|first| first != inputs.local_node) {
+    let is_promoted = |node: &str| inputs.promote_target == Some(node);
+    let others = inputs.nodes.iter().filter(|node| *node != holder && group.has_current_member(node));
+    if others.min_by_key(|node| is_promoted(node)).is_none_or(|first| first != inputs.local_node) {
         return standby_wait;
     }
 
@@ -334,7 +335,7 @@ fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailover
         Some(node) if group.leader != *node => {
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, node.clone())
         }
-        None if group.leader == holder => {
+        None if group.leader == holder || (is_promoted(&group.leader) && !is_promoted(inputs.local_node)) => {
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, inputs.local_node.to_owned())
         }
         _ => standby_wait,

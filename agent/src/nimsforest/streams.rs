@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::nats::monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
+use forest_core::nats::monitor::{ConsumerInfo, JetStreamListPage, RaftGroup, StreamInfo};
 use forest_core::streams::{format_name_list, is_observer_name};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
@@ -107,6 +107,20 @@ pub async fn fetch_stream(nats: &NatsClient, name: &str) -> NatsResult<Option<St
     let subject = format!("STREAM.INFO.{name}");
     let info = request_optional::<StreamInfo>(nats, &subject, &Value::Null, NatsApiErrorKind::StreamNotFound);
     Ok(info.await?.map(StreamStatus::from))
+}
+
+/// Returns the Raft group of `stream`, or of its `consumer`. It has no members on a standalone server.
+pub(super) async fn fetch_raft_group(
+    nats: &NatsClient,
+    stream: &str,
+    consumer: Option<&str>,
+) -> NatsResult<RaftGroup> {
+    let subject = match consumer {
+        Some(consumer) => format!("CONSUMER.INFO.{stream}.{consumer}"),
+        None => format!("STREAM.INFO.{stream}"),
+    };
+    let cluster = request(nats, &subject, &Value::Null).await?["cluster"].take();
+    Ok(nats.parse_response::<Option<RaftGroup>>(&subject, cluster)?.unwrap_or_default())
 }
 
 /// Returns the names of NimsForest's consumers on `RIVER`. It gets the names from the meta leader, because the full

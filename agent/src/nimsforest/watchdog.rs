@@ -14,7 +14,8 @@ use tokio::sync::{mpsc, watch};
 use super::drain::remote;
 use super::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid};
 use super::output_leaders::OutputLeaderKeeper;
-use super::{planned_stop, startup_requests, streams};
+use super::planned_stop::{self, NextStart};
+use super::{startup_requests, streams};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
@@ -52,7 +53,13 @@ pub(super) async fn run_watchdog(
                 // Sending fails only while the agent shuts down.
                 let _ = events.send(format!("stopping NimsForest (pid {pid}), because {cause}"));
                 restarts.prepare_unattended().await;
-                planned_stop::stop_when_idle(&supervisor_tx, &latest, pid, STORE_CLOSE_TIMEOUT);
+                planned_stop::stop_when_idle(
+                    &supervisor_tx,
+                    &latest,
+                    pid,
+                    STORE_CLOSE_TIMEOUT,
+                    NextStart::Unprepared,
+                );
             }
             std::future::pending::<()>().await;
         };
@@ -93,6 +100,8 @@ async fn follow_run(
         if let Ok(nats) = client.get_or_connect(address, None, CONNECT_TIMEOUT).await
             && let Ok(consumers) = streams::fetch_observers(&nats).await
             && let Ok(decomposer) = streams::fetch_decomposer(&nats).await
+            // A planned stop deletes the observers.
+            && !observed.borrow().nimsforest.drain.is_stopping(pid)
         {
             // A stream that was restored by hand has the observers of an earlier run, to which nothing subscribes.
             let bound = consumers.iter().filter(|consumer| consumer.push_bound).count();

@@ -219,7 +219,8 @@ impl NimsforestDrainProgress {
     pub fn describe(&self) -> String {
         let busy =
             if self.busy.is_empty() { String::new() } else { format!("; busy: {}", self.busy.join(", ")) };
-        format!("waiting for NimsForest to finish its work ({} events done{busy})", self.finished)
+        let finished = crate::streams::format_count(self.finished, "event");
+        format!("waiting for NimsForest to finish its work ({finished} done{busy})")
     }
 }
 

@@ -7,7 +7,7 @@
 //! ```text
 //!   clients of a standby server ── subject mapping ──► held.new.river.> ──┐
 //!                                                                         ├── relay, while NimsForest serves ──► RIVER
-//!   RIVER ── before each start of NimsForest ────────► held.old.river.> ──┘
+//!   RIVER ── between two runs of NimsForest ─────────► held.old.river.> ──┘
 //! ```
 //!
 //! Clients of NimsForest's own server publish to `RIVER` directly, so the client proxy stays closed during a start. All
@@ -16,7 +16,7 @@
 pub mod relay;
 mod transfer;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_basics::wait::Poller;
 use forest_jetstream::api::node_tag;
@@ -56,9 +56,34 @@ pub async fn set_backlog_aside(
             .await?;
     }
 
+    set_aside_until(nats, watched_subjects, None).await
+}
+
+/// Deletes the observers of a NimsForest that is about to stop, and moves the messages that wait for them to `HELD`. Its
+/// webhooks would otherwise wait while the next start moves all that has arrived during the drain. No further batch begins
+/// after `limit`.
+///
+/// # Errors
+/// Fails if a request fails. No message is lost, and [`set_backlog_aside`] continues the work.
+pub(super) async fn set_backlog_aside_before_stop(nats: &NatsClient, limit: Duration) -> NatsResult<usize> {
+    let deadline = Instant::now() + limit;
+    let observers = streams::fetch_observers(nats).await?;
+    let subjects: Vec<_> =
+        observers.into_iter().filter_map(|observer| observer.config.filter_subject).collect();
+
+    // An observer whose pause ended would deliver a message that has been copied.
+    streams::delete_observers(nats).await?;
+    set_aside_until(nats, &subjects, Some(deadline)).await
+}
+
+async fn set_aside_until(
+    nats: &NatsClient,
+    subjects: &[String],
+    deadline: Option<Instant>,
+) -> NatsResult<usize> {
     let mut total = 0;
-    for filter in watched_subjects {
-        loop {
+    for filter in subjects {
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
             let move_batch = || MessageTransfer::SetAside.move_batch(nats, filter, SET_ASIDE_BATCH_SIZE);
             let moved = Poller::new(RETRY_TIMEOUT, RETRY_INTERVAL).until(move_batch).await?;
             total += moved;

@@ -51,7 +51,7 @@ struct HeldStreamInfo {
 /// The held messages whose original subjects match one filter.
 struct HeldMessageQueue {
     subjects: &'static str,
-    /// Whether messages that were set aside may remain. None are added while NimsForest runs.
+    /// Whether messages that were set aside may remain. None are added until NimsForest is about to stop.
     has_old_messages: bool,
 }
 

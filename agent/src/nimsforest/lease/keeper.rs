@@ -212,6 +212,7 @@ impl LeaderLeaseKeeper {
         };
         if self.write(lease_stream, &lease, expected_sequence).await? {
             tracing::info!(successor, "released the leader lease");
+            lease_stream.announce_release().await;
         }
         Ok(())
     }

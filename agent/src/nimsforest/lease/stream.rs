@@ -10,6 +10,7 @@ use async_nats::jetstream::stream::LastRawMessageErrorKind;
 use async_nats::jetstream::{self, Context};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
+use futures::StreamExt as _;
 use serde_json::json;
 
 use super::{LeaderLease, StoredLeaderLease};
@@ -17,6 +18,9 @@ pub use crate::servers::engine::nimsforest::stream_names::LEASE_STREAM;
 
 const LEASE_SUBJECT: &str = "FOREST_AGENTS.lease";
 const PROMOTE_SUBJECT: &str = "FOREST_AGENTS.promote";
+/// The subject of an empty message after each release of the lease. A subscription to the lease's own subject would keep
+/// its writer from getting `no responders` while the stream is unavailable.
+const RELEASE_NOTICE_SUBJECT: &str = "_FOREST_AGENT.lease.released";
 /// Timeout for requests to the leader lease stream. A response takes milliseconds, and none arrives during a leader
 /// change.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -58,6 +62,35 @@ impl<'a> NimsforestSwitchoverRequest<'a> {
         if matches!(request, Ok(Some(stored)) if stored.node == self.node) {
             let _ = self.lease_stream.publish_promote_request("").await;
         }
+    }
+}
+
+/// The notices that the lease has been released. They only make a node read the lease sooner, so one can be lost or forged.
+#[derive(Debug, Default)]
+pub struct LeaseReleaseNotices {
+    /// The subscription, and the ids of the server and the connection that carry it.
+    subscription: Option<((String, u64), async_nats::Subscriber)>,
+}
+
+impl LeaseReleaseNotices {
+    /// Receives the notices through `nats` from now on.
+    pub async fn follow(&mut self, nats: &NatsClient) {
+        let info = nats.client().server_info();
+        let connection = (info.server_id, info.client_id);
+        if self.subscription.as_ref().is_none_or(|(current, _)| *current != connection) {
+            let subscriber = nats.client().subscribe(RELEASE_NOTICE_SUBJECT).await.ok();
+            self.subscription = subscriber.map(|subscriber| (connection, subscriber));
+        }
+    }
+
+    /// Waits for a notice. Cancel safe.
+    pub async fn next(&mut self) {
+        if let Some((_, subscriber)) = &mut self.subscription
+            && subscriber.next().await.is_some()
+        {
+            return;
+        }
+        std::future::pending::<()>().await;
     }
 }
 
@@ -129,6 +162,12 @@ impl LeaderLeaseStreamClient {
                 _ => Err(request_error(LEASE_SUBJECT, err)),
             },
         }
+    }
+
+    /// Tells the other nodes that the lease has been released.
+    pub async fn announce_release(&self) {
+        // They poll the lease too.
+        let _ = self.nats.client().publish(RELEASE_NOTICE_SUBJECT, bytes::Bytes::new()).await;
     }
 
     /// Returns the last request to move NimsForest, unless it was withdrawn.

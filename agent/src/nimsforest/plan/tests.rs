@@ -304,6 +304,23 @@ fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() 
 }
 
 #[test]
+fn third_node_takes_meta_leadership_before_a_switchover() {
+    let action = |promoted: &'static str, leader: &str| {
+        let scenario = ready_scenario(3).with(|scenario| {
+            scenario.lease_state = LeaderLeaseState::HeldByOther("n2".to_owned());
+            scenario.promote_target = Some(promoted);
+            scenario.group.leader = leader.to_owned();
+        });
+        scenario.next_action()
+    };
+    let transfer = NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, "n1".to_owned());
+    let wait = NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere("n2".to_owned()));
+
+    assert_eq!([action("n3", "n2"), action("n3", "n3")], [transfer.clone(), transfer]);
+    assert_eq!([action("n1", "n2"), action("n1", "n1")], [wait.clone(), wait]);
+}
+
+#[test]
 fn nimsforest_river_stream_is_scaled_down_onto_another_node_while_a_replica_is_down() {
     let river = |leader, others: &[&str]| {
         let river = stream(RIVER, leader, others);

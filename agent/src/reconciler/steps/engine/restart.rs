@@ -22,7 +22,7 @@ use crate::host::state_file::StateFileKind;
 use crate::membership::gate::NodeGate;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
-use crate::nimsforest::planned_stop;
+use crate::nimsforest::planned_stop::{self, NextStart};
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
 use crate::reconciler::steps::blocking::run_blocking;
 use crate::servers::engine::config_files::staged_path;
@@ -146,7 +146,8 @@ impl EngineReconcileStep {
                     && observed.nimsforest.runs.pid() == Some(pid)
                 {
                     // The command that has requested the restart has waited for NimsForest already.
-                    planned_stop::prepare_urgent_stop(&restarts.streams.observed, pid).await;
+                    planned_stop::prepare_urgent_stop(&restarts.streams.observed, pid, &NextStart::InPlace)
+                        .await;
                 } else {
                     planned_stop::hold_webhooks_until_exit(&observed.nimsforest.webhooks, pid).await;
                 }

@@ -23,6 +23,9 @@ const FAST_POLL_BYTES_THRESHOLD: u64 = READ_CHUNK_BYTES as u64;
 /// Time without output after which the thread waits for a change of the file. By then the read position has been saved
 /// and suppressed lines have been reported.
 const SUBSCRIBE_DELAY: Duration = Duration::from_secs(3);
+/// Time after a child's exit for which its log is polled faster, because clients may be waiting for the line that shows
+/// its replacement to be ready.
+const REPLACEMENT_PERIOD: Duration = Duration::from_secs(3);
 /// Time without output after which a log is polled less often, if it has to be polled.
 const IDLE_DELAY: Duration = Duration::from_secs(30);
 
@@ -81,6 +84,7 @@ impl LogThread {
             error_logged: false,
             last_activity: Instant::now(),
             next_poll: Instant::now(),
+            child_exited_at: None,
         };
         // The send cannot fail, because the thread runs as long as this handle exists.
         let _ = self.commands.send(LogTailerThreadCommand::Tail(id, Box::new(log)));
@@ -130,6 +134,7 @@ pub(super) struct TailedLog {
     /// Time of the last output in the log, or the last request about it.
     last_activity: Instant,
     next_poll: Instant,
+    child_exited_at: Option<Instant>,
     changes: FileChangeSubscriber,
 }
 
@@ -147,6 +152,8 @@ impl TailedLog {
             new_bytes == 0 && !self.error_logged && self.tailer.as_ref().is_some_and(LogTailer::is_settled);
         let interval = if is_subscribed && is_silent {
             IDLE_RECHECK_INTERVAL
+        } else if self.child_exited_at.is_some_and(|time| now < time + REPLACEMENT_PERIOD) {
+            self.limits.poll_interval / 10
         } else {
             poll_interval(
                 self.limits.poll_interval,
@@ -159,7 +166,10 @@ impl TailedLog {
 
     fn handle_request(&mut self, request: &LogSyncOrCloseRequest) {
         match request {
-            LogSyncOrCloseRequest::ChildExited => self.with_tailer(LogTailer::drain_after_exit),
+            LogSyncOrCloseRequest::ChildExited => {
+                self.child_exited_at = Some(Instant::now());
+                self.with_tailer(LogTailer::drain_after_exit)
+            }
             LogSyncOrCloseRequest::Sync => self.with_tailer(LogTailer::poll).map(drop),
             LogSyncOrCloseRequest::Close => {
                 self.with_tailer(LogTailer::poll);

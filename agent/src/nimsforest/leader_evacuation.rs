@@ -1,0 +1,135 @@
+//! Moves the leaders of NimsForest's streams and consumers off the nodes whose servers are about to stop.
+//!
+//! A stopping server hands its leaderships over too, but at a moment when a webhook may be on its way to `RIVER`, and to a
+//! random follower. That can be the next active node, which would then have to pass them on one by one while webhooks wait.
+//!
+//! Each group gets one attempt, because a transfer that is repeated at once can never succeed
+//! ([`super::transfer_pacing`]). A leader that stays costs only time, as [`super::plan`] checks them all before a start.
+
+use std::time::Duration;
+
+use forest_basics::wait::Poller;
+use forest_core::nats::monitor::RaftGroup;
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::NatsResult;
+use forest_jetstream::hedge::hedge_request;
+use futures::future::join_all;
+use tokio::time::timeout;
+
+use super::streams::{self, DECOMPOSER, HOLDER_MANAGED_STREAMS, HUMUS, RIVER};
+use crate::node::nimsforest::webhooks::{WebhookHandle, WebhookHold};
+
+/// Maximum time for one group. A transfer takes about 20 ms, and the election after a failed one is not awaited.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum wait for a follower to be current. Under traffic, there are moments at which none is.
+const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The Raft group of a stream, or of one of its consumers.
+#[derive(Debug)]
+struct GroupName<'a> {
+    stream: &'a str,
+    consumer: Option<&'a str>,
+}
+
+/// Moves the leaders off `stopping_nodes`, all at once. NimsForest must be idle, and its input paused.
+///
+/// Only the transfer of `RIVER` can cost a webhook, so it comes last, with webhooks held. They stay held until the result
+/// is dropped.
+pub(super) async fn evacuate_leaders(
+    nats: &NatsClient,
+    stopping_nodes: &[&str],
+    webhooks: &WebhookHandle,
+) -> WebhookHold {
+    let observers = streams::fetch_observer_names(nats).await.unwrap_or_default();
+    let mut groups = vec![GroupName { stream: HUMUS, consumer: Some(DECOMPOSER) }];
+    groups.extend(observers.iter().map(|name| GroupName { stream: RIVER, consumer: Some(name) }));
+    for stream in HOLDER_MANAGED_STREAMS.into_iter().filter(|stream| *stream != RIVER) {
+        groups.push(GroupName { stream, consumer: None });
+    }
+    join_all(groups.iter().map(|group| evacuate_group(nats, group, stopping_nodes))).await;
+
+    let hold = webhooks.hold().await;
+    evacuate_group(nats, &GroupName { stream: RIVER, consumer: None }, stopping_nodes).await;
+    hold
+}
+
+/// Returns whether `node` leads `RIVER` or one of NimsForest's consumers on it, and another node could.
+///
+/// # Errors
+/// Fails if a request times out or is rejected.
+pub(super) async fn leads_input(nats: &NatsClient, node: &str) -> NatsResult<bool> {
+    let observers = hedge_request(|| streams::fetch_observers(nats)).await?;
+    let mut groups: Vec<_> = observers.into_iter().filter_map(|observer| observer.cluster).collect();
+    groups.push(hedge_request(|| streams::fetch_raft_group(nats, RIVER, None)).await?);
+
+    Ok(groups.iter().any(|group| group.leader == node && !group.replicas.is_empty()))
+}
+
+async fn evacuate_group(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes: &[&str]) {
+    match timeout(TRANSFER_TIMEOUT, transfer_once(nats, group, stopping_nodes)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(err)) => tracing::info!(?group, %err, "failed to move a leader before a stop"),
+        Err(_) => tracing::info!(?group, "timed out moving a leader before a stop"),
+    }
+}
+
+/// Has the leader of `group` step down if it is on one of `stopping_nodes`, and waits until another one responds.
+async fn transfer_once(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes: &[&str]) -> NatsResult<()> {
+    let fetch = || hedge_request(|| streams::fetch_raft_group(nats, group.stream, group.consumer));
+
+    let poller = Poller::new(FOLLOWER_TIMEOUT, POLL_INTERVAL);
+    let (previous_leader, successor) = loop {
+        let state = fetch().await?;
+        if !stopping_nodes.contains(&state.leader.as_str()) {
+            return Ok(());
+        }
+        if let Some(successor) = choose_successor(&state, stopping_nodes) {
+            break (state.leader.clone(), successor.to_owned());
+        }
+        if !poller.pause().await {
+            return Ok(());
+        }
+    };
+    nats.transfer_leadership(group.stream, group.consumer, &successor).await?;
+
+    // A query during the change gets no response, so the first one waits too.
+    let poller = Poller::without_timeout(POLL_INTERVAL);
+    loop {
+        poller.pause().await;
+        let leader = fetch().await?.leader;
+        if !leader.is_empty() && leader != previous_leader {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns a current follower of `group` that keeps running.
+fn choose_successor<'a>(group: &'a RaftGroup, stopping_nodes: &[&str]) -> Option<&'a str> {
+    if group.desired.is_some() {
+        return None;
+    }
+    let current = group.replicas.iter().filter(|peer| peer.is_in_sync());
+    current.map(|peer| peer.name.as_str()).find(|node| !stopping_nodes.contains(node))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn leader_moves_only_to_a_current_follower_that_keeps_running() {
+        let replicas =
+            json!([{"name": "n2", "current": true}, {"name": "n3"}, {"name": "n4", "current": true}]);
+        let mut group: RaftGroup =
+            serde_json::from_value(json!({"leader": "n1", "replicas": replicas})).unwrap();
+
+        assert_eq!(choose_successor(&group, &["n1", "n2"]), Some("n4"));
+        assert_eq!(choose_successor(&group, &["n1", "n2", "n4"]), None);
+
+        group.desired = Some(json!({}));
+        assert_eq!(choose_successor(&group, &["n1"]), None);
+    }
+}

@@ -41,7 +41,7 @@ impl ApplicationPortKind {
     }
 }
 
-/// What becomes of the sockets when the agent stops accepting.
+/// The treatment of the sockets when the agent stops accepting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketDisposal {
     /// They stay open for the next agent.

@@ -74,7 +74,7 @@ async fn evacuate_group(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes
     }
 }
 
-/// Has the leader of `group` step down if it is on one of `stopping_nodes`, and waits until another one responds.
+/// Asks the leader of `group` to step down if it is on one of `stopping_nodes`, and waits until another one responds.
 async fn transfer_once(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes: &[&str]) -> NatsResult<()> {
     let fetch = || hedge_request(|| streams::fetch_raft_group(nats, group.stream, group.consumer));
 

@@ -241,7 +241,7 @@ fn has_intact_replica(inventory: &StreamInventory, stream: &StreamStatus, node: 
     replica.suspicion.is_none() && !is_unfilled
 }
 
-/// Has the active node take the leaders of NimsForest's streams off this node's standby server, which is about to stop.
+/// Asks the active node to take the leaders of NimsForest's streams off this node's standby server, which is about to stop.
 ///
 /// It does nothing on any other node, and takes at most 30 seconds. A failure is logged, and does not prevent the stop.
 pub(crate) async fn hand_over_before_stop(

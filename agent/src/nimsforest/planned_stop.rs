@@ -28,7 +28,7 @@ use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time for setting the backlog aside before a stop. It covers several thousand messages.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for a stop that has a time limit.
+/// The replacement for [`BACKLOG_TIMEOUT`] in a stop that has a time limit.
 const URGENT_BACKLOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The start of NimsForest that follows a stop.

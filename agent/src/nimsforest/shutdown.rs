@@ -12,9 +12,9 @@ use crate::config::AgentSettings;
 use crate::node::ObservedNodeState;
 use crate::servers::engine::EngineProperties;
 
-/// Maximum wait for the planned stop of NimsForest. With the release and the stop of the standby server, it stays within
-/// the `TimeoutStopSec` of the agent's unit.
-const STOP_TIMEOUT: Duration = Duration::from_secs(62);
+/// Maximum wait for the planned stop of NimsForest: a minute for its work, and the preparation of the next start. With
+/// the release and the stop of the standby server, it stays within the `TimeoutStopSec` of the agent's unit.
+const STOP_TIMEOUT: Duration = Duration::from_secs(67);
 /// Maximum wait for the release once NimsForest has stopped. It is as long as the lease stays valid here.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 

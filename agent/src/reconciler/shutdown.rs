@@ -20,7 +20,7 @@ pub struct ShutdownRequests {
     running_checks: FuturesUnordered<BoxFuture<'static, anyhow::Result<()>>>,
     /// Work that must finish before the agent stops. The reconciler keeps running in the meantime.
     stop_preparation: BoxFuture<'static, ()>,
-    /// The same before a reload.
+    /// Work that must finish before the agent reloads.
     reload_preparation: BoxFuture<'static, ()>,
     /// The request whose preparation has started.
     accepted: Option<StopOrReloadSignal>,

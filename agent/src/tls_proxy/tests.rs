@@ -105,7 +105,7 @@ async fn flood_of_a_tls_port_does_not_affect_another_address() {
     let mut earlier = fixture.connect(&fixture.proxy.config());
 
     let mut flood = Vec::new();
-    for _ in 0..300 {
+    for _ in 0..ConnLimits::for_application_port().max_total() + 50 {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((Ipv4Addr::new(127, 0, 0, 2), 0).into()).unwrap();
         flood.push(socket.connect(fixture.address).await.unwrap());

@@ -37,7 +37,7 @@ fn subject(node: &str) -> String {
     format!("_FOREST_AGENT.drain.{node}")
 }
 
-/// Has NimsForest on `node` drained until the returned request is dropped. `server` is this node's client port.
+/// Requests a drain of NimsForest on `node` that lasts until the returned request is dropped. `server` is this node's client port.
 pub fn request(server: SocketAddr, node: &str) -> DrainRequest {
     let mirror = NimsforestDrainHandle::default();
     let request = mirror.request(REMOTE_PID);

@@ -164,7 +164,7 @@ impl LeaderLeaseStreamClient {
         }
     }
 
-    /// Tells the other nodes that the lease has been released.
+    /// Notifies the other nodes that the lease has been released.
     pub async fn announce_release(&self) {
         // They poll the lease too.
         let _ = self.nats.client().publish(RELEASE_NOTICE_SUBJECT, bytes::Bytes::new()).await;

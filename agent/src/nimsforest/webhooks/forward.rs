@@ -54,7 +54,7 @@ const NO_RESPONSE: Refusal =
     (StatusCode::GATEWAY_TIMEOUT, "the active node did not respond, but may have accepted the request\n");
 const INVALID_RESPONSE: Refusal = (StatusCode::BAD_GATEWAY, "the active node's response is invalid\n");
 
-/// What the request handlers of a node share.
+/// The state that the request handlers of a node share.
 struct WebhookForwarder {
     server: SocketAddr,
     handle: WebhookHandle,

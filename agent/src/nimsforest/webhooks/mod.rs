@@ -162,12 +162,19 @@ impl WebhookService {
         self.ports.open(ApplicationPortKind::Webhook, parsed).map_err(|err| fault(&err.to_string()))
     }
 
-    /// Returns the address on which this node accepts webhooks, or `None` if NimsForest has no configuration file or the
+    /// Returns whether NimsForest is operational here, and has opened no webhook port. A closed port shows that to `doctor`.
+    fn runs_without_webhooks(&self) -> bool {
+        let observed = self.observed.borrow();
+        let runs = &observed.nimsforest.runs;
+        runs.serving_pid().is_some() && runs.startup().is_some_and(|startup| startup.webhook_address.is_none())
+    }
+
+    /// Returns the address on which this node accepts webhooks, or `None` if NimsForest has no webhook source or the
     /// node has been removed. The engine step reports variables that cannot be resolved.
     async fn configured_address(&self) -> Option<String> {
         let settings = Arc::clone(&self.settings);
         let share = self.observed.borrow().share.clone();
-        if share.removed_at.is_some() {
+        if share.removed_at.is_some() || self.runs_without_webhooks() {
             return None;
         }
 

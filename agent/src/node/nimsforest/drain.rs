@@ -53,7 +53,7 @@ struct Drain {
 pub struct NimsforestDrainHandle(watch::Sender<Option<Drain>>);
 
 impl NimsforestDrainHandle {
-    /// Has the input of the NimsForest process `pid` paused until the returned request is dropped.
+    /// Keeps the input of the NimsForest process `pid` paused until the returned request is dropped.
     pub fn request(&self, pid: u32) -> DrainRequest {
         self.0.send_modify(|current| {
             current.take_if(|drain| drain.pid != pid);

@@ -42,7 +42,7 @@ impl WebhookHandle {
         hold
     }
 
-    /// Holds requests like [`Self::hold`], but for good.
+    /// Holds requests like [`Self::hold`], but never releases them.
     pub async fn hold_until_agent_exits(&self) {
         self.gate.send_modify(|gate| gate.hold_count += 1);
 

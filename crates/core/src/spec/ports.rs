@@ -64,7 +64,7 @@ pub enum NimsforestPortConflict {
     #[error("port {0} is reserved for NimsForest's management API, which has no authentication")]
     ExposesApi(u16),
     /// The agent would listen on a port that NimsForest or its webhooks need.
-    #[error("NimsForest itself listens on port {0}")]
+    #[error("NimsForest's management API or its webhooks use port {0}")]
     TakesPort(u16),
 }
 

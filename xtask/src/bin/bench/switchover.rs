@@ -24,7 +24,7 @@ const WEBHOOKS_PER_SECOND: u32 = 15;
 /// The greatest ratio of our slowest request to the other build's longest window of refusals.
 const TARGET_RATIO: f64 = 0.65;
 
-/// What the senders noticed of one switchover, or the medians of several.
+/// The effect of one switchover on the senders, or the medians of several.
 struct SwitchoverImpact {
     slowest_request: Duration,
     longest_refusal_window: Duration,

@@ -82,7 +82,7 @@ pub struct EngineEnvAndFileArgs {
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub struct TimeoutArg {
     /// Maximum wait for the nodes to become healthy (default: 60s; on remote machines, 15m for new nodes and
-    /// 5m for each upgraded node; the default starts again whenever a new node makes progress). It does not
+    /// 5m for each restarted node; the default starts again whenever a new node makes progress). It does not
     /// run out while a store is being loaded, messages are being copied or NimsForest is finishing its work
     #[arg(long = "timeout", value_name = "DURATION", value_parser = parse_timeout)]
     pub limit: Option<Duration>,

@@ -18,10 +18,11 @@ use forest_jetstream::mover::{
 };
 use forest_jetstream::system::{self, MetaGroup};
 use forest_shared_file::{Clock, SystemClock};
+use futures::future::OptionFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::down_nodes::DownNodeDetector;
+use super::down_nodes::{DownNodeDetector, OVERDUE_LEASE_AGE};
 use super::fence::{KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest};
 use super::leader_announcement::run_leader_announcement;
 use super::lease::keeper::{LeaderLeaseKeeper, LeaseReleaseCause};
@@ -96,6 +97,8 @@ struct NimsforestFailoverController {
     move_awaited_since: Option<Duration>,
     /// See [`FailoverInputs::has_scale_up_failed`].
     has_scale_up_failed: bool,
+    /// Whether this node has been promoted, and another one still holds the lease.
+    awaits_handover: bool,
     last_action: Option<NimsforestFailoverAction>,
 }
 
@@ -173,6 +176,7 @@ pub async fn run_failover_controller(
         monitor: MonitoringClient::new(CONNECT_TIMEOUT).ok(),
         leader_transfer_since: None,
         witness_awaited_since: None,
+        awaits_handover: false,
         last_action: None,
     };
 
@@ -273,7 +277,7 @@ impl Drop for NimsforestFailoverController {
 
 impl NimsforestFailoverController {
     /// Waits until the lease has been released or the engine is no longer as in `previous`, but no longer than the poll
-    /// interval.
+    /// interval. A successor meanwhile helps the holder's standby server to catch up, which the release needs.
     async fn wait_for_event(
         &mut self,
         previous: &ObservedNodeState,
@@ -283,8 +287,13 @@ impl NimsforestFailoverController {
         let engine =
             |observed: &ObservedNodeState| (observed.engine.pid(), running_process(&self.settings, observed));
 
+        let is_holder_overdue = self.keeper.tracker().lease_age(SystemClock.boottime()) >= OVERDUE_LEASE_AGE;
+        let prompting_client =
+            self.cached_client.connected().filter(|_| self.awaits_handover && !is_holder_overdue);
+
         let event = async {
             tokio::select! {
+                Some(never) = OptionFuture::from(prompting_client.map(streams::prompt_meta_leader)) => match never {},
                 () = self.release_notices.next() => {}
                 () = wait_for(updates, |latest| engine(latest) != engine(previous)) => {}
             }
@@ -555,6 +564,9 @@ impl NimsforestFailoverController {
         if let Some(group) = &observed.cluster.view.meta_group {
             self.pending_leaders.observe(group, &nodes.remaining);
         }
+
+        self.awaits_handover = promote_target == Some(self.settings.node.as_str())
+            && matches!(lease_state, LeaderLeaseState::HeldByOther(_));
 
         let lease = tracker.last_lease().map(|stored| &stored.lease);
         if lease_state == LeaderLeaseState::Unknown && lease.is_none() && tracker.held().is_none() {

@@ -6,6 +6,7 @@
 //! the forest has one, and NimsForest must be stopped or about to stop. [`super::plan`] and the step `engine` ensure
 //! this.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
@@ -43,6 +44,7 @@ const CONSUMER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to wait for the responses to consumer delete requests, which take milliseconds if they come at all.
 const DELETE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+const PROMPT_INTERVAL: Duration = Duration::from_millis(40);
 
 /// State of NimsForest's `decomposer` consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -204,6 +206,25 @@ pub async fn delete_observers(nats: &NatsClient) -> NatsResult<Vec<String>> {
             }
             Err(err) => poller.pause_or(err).await?,
         }
+    }
+}
+
+/// Keeps giving the meta leader something to commit while no NimsForest runs, until the future is dropped.
+///
+/// A restarted server admits clients only after a message from that leader, whose first heartbeat comes up to two seconds
+/// after its last entry. The entry here resumes `decomposer` while that is not paused, and so changes nothing.
+pub(super) async fn prompt_meta_leader(nats: &NatsClient) -> Infallible {
+    let subject = format!("CONSUMER.PAUSE.{HUMUS}.{DECOMPOSER}");
+    let poller = Poller::without_timeout(PROMPT_INTERVAL);
+    loop {
+        if let Ok(Some(decomposer)) = hedge_request(|| fetch_decomposer_info(nats)).await
+            && !decomposer.push_bound
+            && !decomposer.paused
+        {
+            // After a failure, the server waits for the heartbeat.
+            let _ = request(nats, &subject, &Value::Null).await;
+        }
+        poller.pause().await;
     }
 }
 

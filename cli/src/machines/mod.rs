@@ -105,7 +105,7 @@ impl Provider {
         })
     }
 
-    /// Returns the default wait for a restarted node. It exceeds the 60 seconds that a planned stop of NimsForest may
+    /// Returns the default wait for a restarted node. It exceeds the 60 seconds that an urgent stop of NimsForest may
     /// take, and lets a remote node download binaries too.
     pub(crate) fn restart_timeout(&self) -> Duration {
         Duration::from_secs(if self.is_local() { 120 } else { 300 })

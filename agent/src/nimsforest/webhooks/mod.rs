@@ -166,7 +166,8 @@ impl WebhookService {
     fn runs_without_webhooks(&self) -> bool {
         let observed = self.observed.borrow();
         let runs = &observed.nimsforest.runs;
-        runs.serving_pid().is_some() && runs.startup().is_some_and(|startup| startup.webhook_address.is_none())
+        runs.serving_pid().is_some()
+            && runs.startup().is_some_and(|startup| startup.webhook_address.is_none())
     }
 
     /// Returns the address on which this node accepts webhooks, or `None` if NimsForest has no webhook source or the

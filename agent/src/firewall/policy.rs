@@ -371,7 +371,12 @@ pub(crate) mod tests {
 
     #[test]
     fn firewall_opens_the_tls_port_of_an_application_and_closes_its_own_port() {
-        let application = PortSpec { port: 8081, tls_port: Some(443), from: vec![ANY_NETWORK.to_owned()] };
+        let application = PortSpec {
+            port: 8081,
+            tls_port: Some(443),
+            certificate: None,
+            from: vec![ANY_NETWORK.to_owned()],
+        };
         let policy = FirewallPolicy::for_node(&settings(""), None, None).with_application_port(&application);
         assert_eq!(sources_for_port(&policy, 443), PortAllowedSources::Any);
         assert_eq!(sources_for_port(&policy, 8081), PortAllowedSources::LoopbackOnly);

@@ -167,6 +167,7 @@ mod tests {
             let opened = policy.clone().with_application_port(&PortSpec {
                 port,
                 tls_port: None,
+                certificate: None,
                 from: vec![from.to_owned()],
             });
             &desired_rules(&opened) - &desired_rules(&policy)

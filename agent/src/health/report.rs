@@ -106,6 +106,7 @@ pub fn build_report(
         local_users: node_status.network.local_users.clone(),
         ingress: node_status.network.ingress_endpoint.clone(),
         tls_ports_digest: node_status.network.tls_ports_digest.clone(),
+        acme: None,
         notes: build_notes(node_status),
         checks,
     };

@@ -285,6 +285,8 @@ pub struct ObservedSecrets {
     pub monitoring_from: Vec<String>,
     /// The ports of applications. There are none unless a pinned key has signed them.
     pub ports: BTreeMap<String, PortSpec>,
+    /// Those ports, and the one for ACME challenges if it is needed.
+    pub firewall_ports: Vec<PortSpec>,
     /// The engine's variables, by name. There are none unless a pinned key has signed them.
     pub env: BTreeMap<String, EngineVariable>,
     /// NimsForest's files. There are none unless a pinned key has signed them.
@@ -322,6 +324,7 @@ impl ObservedSecrets {
                 .and_then(|content| content.spec.monitoring_from.clone())
                 .unwrap_or_default(),
             ports: authorized.map(|content| content.spec.ports.clone()).unwrap_or_default(),
+            firewall_ports: authorized.map(|content| content.spec.firewall_ports()).unwrap_or_default(),
             env: authorized.map(|content| content.env.clone()).unwrap_or_default(),
             engine_files: authorized.map(|content| content.engine_files.clone().into()).unwrap_or_default(),
             server_config: authorized

@@ -49,6 +49,12 @@ pub enum IpAddressScope {
 }
 
 impl IpAddressScope {
+    /// Returns whether the internet routes addresses of this scope.
+    #[must_use]
+    pub fn is_public(self) -> bool {
+        matches!(self, Self::GlobalV6 | Self::PublicV4)
+    }
+
     /// Returns the description of the address scope that `forest-agent check` prints.
     #[must_use]
     pub fn as_str(self) -> &'static str {

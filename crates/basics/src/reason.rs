@@ -406,9 +406,31 @@ reasons! {
     /// This node's server certificate expires soon and has not been renewed.
     CertificateExpiring = "certificate_expiring",
         "check this machine's clock and the agent's log, then run `forest-agent restart`";
-    /// The certificate that the operator supplied for external clients expires soon, or has expired.
+    /// The certificate that the operator supplied for external clients expires soon.
     SuppliedCertificateExpiring = "supplied_certificate_expiring",
         "renew the files of clients.certificate, then run `morpheus apply -f FILE`";
+    /// The certificate that the operator supplied for external clients has expired.
+    SuppliedCertificateExpired = "supplied_certificate_expired",
+        "renew the files of clients.certificate, then run `morpheus apply -f FILE`";
+    /// This node has no automatic certificate for the current host names yet.
+    AcmeCertificateMissing = "acme_certificate_missing", "if this persists, run `morpheus doctor FOREST` for the cause";
+    /// This node has been failing to renew its automatic certificate.
+    AcmeRenewalFailing = "acme_renewal_failing", "run `morpheus doctor FOREST` for the cause";
+    /// This node's automatic certificate has expired.
+    AcmeCertificateExpired = "acme_certificate_expired", "run `morpheus doctor FOREST` for the cause";
+    /// No certificate can be ordered, because the node has no public address.
+    AcmeNoPublicAddress = "acme_no_public_address",
+        "give the machine a public address, or use clients.certificate instead of `certificate: auto`";
+    /// No certificate can be ordered, because the agent cannot listen on port 80.
+    AcmePortUnavailable = "acme_port_unavailable", "stop the program that uses port 80 on that node; the agent then continues";
+    /// No certificate is ordered, because a host name does not resolve to a node of the forest.
+    AcmeNameUnresolved = "acme_name_unresolved", "point the name's A and AAAA records at the nodes; the agents then continue";
+    /// The CA could not validate a host name or an address on port 80.
+    AcmeValidationFailed = "acme_validation_failed",
+        "let everyone reach port 80 at the nodes' addresses, and remove other addresses from DNS; the agents then continue";
+    /// The CA cannot be reached, or has refused an order.
+    AcmeOrderFailed = "acme_order_failed",
+        "check that the node can reach the CA, and that the CA accepts the host names; the agent keeps trying";
     /// A stream has a replica on the witness, which must not hold data.
     StreamOnWitness = "stream_on_witness", "wait for the agent to move the replica";
     /// The engine rejected its new configuration on reload.

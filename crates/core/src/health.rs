@@ -3,6 +3,7 @@
 //! The format is `application/health+json` (draft-inadarei-api-health-check). Every key is always present, except
 //! `reason`, `since`, `cause`, `remedy`, `peers`, `output` and `not_current` in a check.
 
+mod acme;
 mod backup;
 mod crash;
 mod jetstream;
@@ -29,6 +30,7 @@ use serde_json::Value;
 use crate::signed_document::{DocumentSummary, SignedDocumentVersion};
 use crate::spec::server_config::ServerConfigProgress;
 
+pub use acme::{AcmeCertificateReport, AcmeFailure, AcmeReport};
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
 pub use jetstream::{JetStreamUsageReport, LowDiskReport};
@@ -156,6 +158,8 @@ pub struct HealthReport {
     /// Hash of the TLS ports, host names and supplied certificate that the agent serves. It is `null` if the spec has no
     /// `tls_port`, and while one of them is not served.
     pub tls_ports_digest: Option<String>,
+    /// The node's automatic certificate. It is `null` unless a port has `certificate: auto`, and for untrusted callers.
+    pub acme: Option<AcmeReport>,
     /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect
     /// `status`.
     pub notes: Vec<InformationalHealthNotice>,

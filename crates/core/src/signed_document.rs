@@ -16,6 +16,7 @@
 //! format. Every format must therefore be signed in this way.
 
 mod acknowledgements;
+mod acme;
 mod admission;
 mod backup;
 mod dropped_secrets;
@@ -152,6 +153,7 @@ pub struct ForestDocument {
     pub retired_passwords: Vec<RetiredPassword>,
     /// The contents of the files that `clients.certificate` of the spec names.
     pub supplied_certificate: Option<SuppliedCertificate>,
+    acme_account_key: Option<Secret>,
     /// The values of the variables that `backup.access_key_id` and `backup.secret_access_key` of the spec name.
     pub bucket_credentials: Option<BucketCredentials>,
     /// The values of the variables that the spec's `notify` section names.
@@ -195,6 +197,7 @@ impl ForestDocument {
             user_credentials: BTreeMap::new(),
             retired_passwords: Vec::new(),
             supplied_certificate: None,
+            acme_account_key: None,
             bucket_credentials: None,
             notify_variables: BTreeMap::new(),
             env: BTreeMap::new(),
@@ -256,6 +259,7 @@ impl ForestDocument {
             .roots()
             .filter_map(|root| root.key.as_ref())
             .chain(self.supplied_certificate.iter().map(|certificate| &certificate.key))
+            .chain(&self.acme_account_key)
             .chain(self.bucket_credentials.iter().map(|credentials| &credentials.secret_access_key))
             .chain(self.notify_variables.values())
             .chain(self.open_key.iter().map(OperatorKey::seed));
@@ -272,7 +276,8 @@ impl ForestDocument {
         if self.is_sealed {
             return Err(DocumentRejection::Sealed);
         }
-        let parsed = Self::from_json(self.to_json()).ok_or(DocumentRejection::Unreadable)?;
+        let mut parsed = Self::from_json(self.to_json()).ok_or(DocumentRejection::Unreadable)?;
+        parsed.ensure_acme_account_key();
         let content = Self { root: self.root.clone(), next_root: self.next_root.clone(), ..parsed };
         let document = content.seal().ok_or(DocumentRejection::Unreadable)?;
         let signature = key.sign(&signed_bytes(&document)).ok_or(DocumentRejection::NotSigned)?;
@@ -309,6 +314,7 @@ impl ForestDocument {
             ("user_credentials", json!(self.user_credentials)),
             ("retired_passwords", json!(self.retired_passwords)),
             ("supplied_certificate", json!(self.supplied_certificate)),
+            ("acme_account_key", json!(self.acme_account_key.as_ref().map(Secret::expose))),
             ("bucket_credentials", json!(self.bucket_credentials)),
             (
                 "notify_variables",
@@ -361,6 +367,7 @@ impl ForestDocument {
             retired_passwords: serde_json::from_value(take("retired_passwords").unwrap_or(json!([]))).ok()?,
             supplied_certificate: serde_json::from_value(take("supplied_certificate").unwrap_or_default())
                 .ok()?,
+            acme_account_key: take("acme_account_key").unwrap_or_default().as_str().map(Secret::from),
             bucket_credentials: serde_json::from_value(take("bucket_credentials").unwrap_or_default())
                 .ok()?,
             server_rollout: serde_json::from_value(take("server_rollout")?).ok()?,

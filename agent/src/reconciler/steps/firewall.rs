@@ -69,7 +69,7 @@ impl FirewallReconcileStep {
             None => policy,
         };
 
-        let ports = share.secrets.iter().flat_map(|last_read| last_read.ports.values());
+        let ports = share.secrets.iter().flat_map(|last_read| &last_read.firewall_ports);
         DesiredFirewall::Rules(Box::new(ports.fold(policy, FirewallPolicy::with_application_port)))
     }
 

@@ -282,7 +282,8 @@ engine: { kind: nimsforest, env: { NIMSFOREST_API: ':9090' } }";
         let reserved = ReservedPorts::read(&settings, &observed).await.unwrap();
 
         let check = |port, tls_port| {
-            reserved.check("a", &PortSpec { port, tls_port: Some(tls_port), from: Vec::new() })
+            reserved
+                .check("a", &PortSpec { port, tls_port: Some(tls_port), certificate: None, from: Vec::new() })
         };
         assert_eq!(check(8081, 443), Ok(()));
         for port in [5222, 20000, 8080, 9090, 9091] {

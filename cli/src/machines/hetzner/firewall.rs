@@ -64,7 +64,7 @@ impl CloudFirewallPolicy {
             monitoring_networks: document.spec.monitoring_from.clone().unwrap_or_default(),
             client_networks: clients.from,
             client_listeners: clients.listeners,
-            application_ports: document.spec.ports.values().cloned().collect(),
+            application_ports: document.spec.firewall_ports(),
         }
     }
 
@@ -228,9 +228,19 @@ mod tests {
             client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
             client_listeners: [(ClientProtocol::Mqtt, 8883)].into(),
             application_ports: vec![
-                PortSpec { port: 8081, tls_port: None, from: vec![ANY_NETWORK.to_owned()] },
-                PortSpec { port: 9000, tls_port: None, from: Vec::new() },
-                PortSpec { port: 9001, tls_port: Some(443), from: vec![ANY_NETWORK.to_owned()] },
+                PortSpec {
+                    port: 8081,
+                    tls_port: None,
+                    certificate: None,
+                    from: vec![ANY_NETWORK.to_owned()],
+                },
+                PortSpec { port: 9000, tls_port: None, certificate: None, from: Vec::new() },
+                PortSpec {
+                    port: 9001,
+                    tls_port: Some(443),
+                    certificate: None,
+                    from: vec![ANY_NETWORK.to_owned()],
+                },
             ],
         };
         assert_eq!(sources(&restricted, "8081"), any);

@@ -47,7 +47,7 @@ impl HetznerProvider {
         changes.extend(describe_additions("closes", &rules, &firewall.rules, &orphans));
 
         let mut ports = document.spec.server_ports();
-        for application in document.spec.ports.values() {
+        for application in document.spec.firewall_ports() {
             ports.insert(application.port);
             ports.extend(application.tls_port);
         }

@@ -58,6 +58,10 @@ impl Reason {
                 // These last until the operator acts, which may itself take a command.
                 | Self::CertificateExpiring
                 | Self::SuppliedCertificateExpiring
+                | Self::SuppliedCertificateExpired
+                | Self::AcmeCertificateMissing
+                | Self::AcmeRenewalFailing
+                | Self::AcmeCertificateExpired
                 | Self::RegistryQuarantined
                 | Self::PeersIgnored
                 | Self::NimsforestNoKey

@@ -193,6 +193,7 @@ impl ForestDocument {
         for root in self.roots_mut() {
             root.intermediates.remove(node);
         }
+        self.replace_acme_account_key();
     }
 
     /// Retires the key of `node`, and removes it from the members.

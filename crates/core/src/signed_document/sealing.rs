@@ -34,7 +34,7 @@ struct Envelope {
 
 impl ForestDocument {
     /// Returns whether the secrets are missing, because no key has unsealed them. They are the variables, the server
-    /// options, NimsForest's files, the supplied certificate's key, the hashes of passwords, the credentials of the
+    /// options, NimsForest's files, the supplied certificate's key, the ACME account key, the hashes of passwords, the credentials of the
     /// backups' bucket, the URLs for notifications, and the operation records, which can quote any of those.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
@@ -50,6 +50,7 @@ impl ForestDocument {
         public.env.clear();
         public.dropped_secrets.clear();
         public.retired_passwords.clear();
+        public.acme_account_key = None;
         public.bucket_credentials = None;
         public.notify_variables.clear();
         public.spec.notify = NotifySpec::default();

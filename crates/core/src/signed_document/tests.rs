@@ -302,3 +302,23 @@ fn statement_is_valid_only_for_its_content_kind_counter_and_forest() {
     document.revoke(&node);
     assert_eq!(author(&document), Some(StatementAuthor::Revoked(node)));
 }
+
+#[test]
+fn acme_account_key_is_sealed_and_changes_when_a_node_is_removed() {
+    let (key, mut document) = key_and_document();
+    let ports = "ports: { hooks: { port: 8081, tls_port: 443, from: [any], certificate: auto } }";
+    document.set_spec(ForestSpec::parse(&format!("name: grove\n{ports}")).unwrap());
+    let first_key = document.acme_account_key().unwrap().clone();
+    let node = "n1".parse().unwrap();
+
+    document.admit(&node, NodeKey::generate().unwrap().public_key()).unwrap();
+    let signed = document.sign(&key).unwrap();
+    assert_eq!(signed.content().acme_account_key(), Some(&first_key));
+    assert!(!signed.file().render().contains(first_key.expose().lines().nth(1).unwrap()));
+
+    document.remove_member(&node);
+    assert_ne!(document.acme_account_key().unwrap(), &first_key);
+
+    document.set_spec(ForestSpec::new(grove()));
+    assert_eq!(document.acme_account_key(), None);
+}

@@ -10,7 +10,9 @@ use serde_json::{Map, Value, json};
 use super::{ClosedPorts, ForestDocument};
 use crate::keys::ca::SuppliedCertificate;
 use crate::nats::names::{InboxPrefix, NatsUserName, PublicNkey};
-use crate::spec::{ANY_NETWORK, AccountSpec, ClientProtocol, ForestSpec, SubjectPermissions, UserSpec};
+use crate::spec::{
+    ANY_NETWORK, AccountSpec, ClientProtocol, ForestSpec, PortSpec, SubjectPermissions, UserSpec,
+};
 
 /// What the servers need in order to authenticate a user, besides the keys in the spec. It does not let anyone log in.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,7 +125,8 @@ impl ForestDocument {
     #[must_use]
     pub fn is_ca_used_by_clients(&self) -> bool {
         let clients = self.clients();
-        let has_clients = !clients.users.is_empty() || self.spec.has_tls_ports();
+        let presents_it = |entry: &PortSpec| entry.tls_port.is_some() && entry.certificate.is_none();
+        let has_clients = !clients.users.is_empty() || self.spec.ports.values().any(presents_it);
         has_clients && clients.certificate.is_none()
     }
 
@@ -136,8 +139,8 @@ impl ForestDocument {
         }
 
         let entries = self.spec.ports.values();
-        let targets: BTreeMap<u16, u16> =
-            entries.filter_map(|entry| Some((entry.tls_port?, entry.port))).collect();
+        let targets: BTreeMap<u16, _> =
+            entries.filter_map(|entry| Some((entry.tls_port?, (entry.port, entry.certificate)))).collect();
         let chain = self.supplied_certificate.as_ref().map(|certificate| &certificate.chain);
         let served = json!([targets, self.spec.clients.hostnames, chain]);
         Some(Sha256::digest(served.to_string()).hex_prefix(8))
@@ -208,6 +211,7 @@ impl ForestDocument {
         self.bucket_credentials.take_if(|_| spec.backup.as_ref().is_none_or(|backup| backup.to.is_none()));
         self.notify_variables.retain(|name, _| spec.notify.variables().any(|used| used == name));
         self.spec = spec;
+        self.ensure_acme_account_key();
     }
 
     /// Returns whether every user has credentials, and keys of its own, because a server identifies a user by its key.

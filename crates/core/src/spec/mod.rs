@@ -13,6 +13,7 @@
 
 mod account_name;
 mod accounts;
+mod acme;
 mod backup;
 mod clients;
 mod diff;
@@ -56,6 +57,7 @@ use crate::nats::jetstream_config::JetStreamSection;
 use crate::spec::account_name::AccountName;
 
 pub use accounts::{AccountSpec, DeclaredStream, account_key};
+pub use acme::{ACME_CHALLENGE_PORT, AcmeSpec, LETS_ENCRYPT_DIRECTORY, MAX_ACME_NODES, PortCertificate};
 pub use backup::{BackupSchedule, BackupSpec};
 pub use clients::{
     CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSetting, MIN_UNPRIVILEGED_PORT,
@@ -152,6 +154,9 @@ pub struct ForestSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "map of ports"))]
     pub ports: BTreeMap<String, PortSpec>,
+    /// The CA for TLS ports with `certificate: auto`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub acme: AcmeSpec,
     /// Scheduled backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
@@ -236,6 +241,7 @@ impl ForestSpec {
             accounts: BTreeMap::new(),
             monitoring_from: None,
             ports: BTreeMap::new(),
+            acme: AcmeSpec::default(),
             backup: None,
             notify: NotifySpec::default(),
             verify: VerifySpec::default(),
@@ -282,6 +288,7 @@ impl ForestSpec {
         spec.clients.validate_and_normalize(&root.at("clients"))?;
         spec.monitoring_from = networks::parse(&root, "monitoring_from")?;
         ports::validate_and_normalize(&mut spec, &root.at("ports"))?;
+        acme::validate(&spec, &root)?;
         if let Some(backup) = &mut spec.backup {
             backup.validate_and_normalize(&root.at("backup"))?;
         }

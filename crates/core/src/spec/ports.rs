@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::clients::{MIN_UNPRIVILEGED_PORT, NODE_PORTS, WEB_PORTS};
-use super::{ForestSpec, networks};
+use super::{ACME_CHALLENGE_PORT, ANY_NETWORK, ForestSpec, PortCertificate, networks};
 
 /// The range from which Linux picks ports by default, among them NimsForest's client port, which has no password.
 pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32768..=60999;
@@ -35,6 +35,10 @@ pub struct PortSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("examples" = [443]))]
     pub tls_port: Option<u16>,
+    /// `auto` gives the TLS port certificates from Let's Encrypt, and opens port 80. Default: the certificate that NATS
+    /// clients get.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<PortCertificate>,
     /// Networks besides the forest's nodes that may connect to the open port, or `[any]`.
     #[schemars(extend("x-type" = "list of networks", "examples" = [["192.0.2.0/24"]]))]
     pub from: Vec<String>,
@@ -105,6 +109,18 @@ impl ForestSpec {
     #[must_use]
     pub fn has_tls_ports(&self) -> bool {
         self.ports.values().any(|entry| entry.tls_port.is_some())
+    }
+
+    /// Returns the entries of `ports`, and one for the port on which a CA validates the nodes if that is needed.
+    #[must_use]
+    pub fn firewall_ports(&self) -> Vec<PortSpec> {
+        let mut ports: Vec<_> = self.ports.values().cloned().collect();
+        if self.uses_acme() {
+            // Let's Encrypt does not publish the addresses from which it validates.
+            let from = vec![ANY_NETWORK.to_owned()];
+            ports.push(PortSpec { port: ACME_CHALLENGE_PORT, tls_port: None, certificate: None, from });
+        }
+        ports
     }
 
     /// Returns whether the nodes present a certificate to clients outside the forest: to users, or on a TLS port.

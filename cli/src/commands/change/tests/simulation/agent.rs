@@ -139,6 +139,7 @@ impl SimulatedForest {
             ingress: (!clients.users.is_empty())
                 .then(|| IngressServerReport { port: 4443, users_digest: clients.digest() }),
             tls_ports_digest: document.tls_ports_digest(),
+            acme: None,
             jetstream: Some(JetStreamUsageReport::default()),
             ..PASSING.clone()
         };

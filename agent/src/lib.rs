@@ -10,6 +10,7 @@
     reason = "this library has no external users, and self-explanatory items need no docs"
 )]
 
+mod acme;
 mod agent_client;
 mod application_ports;
 mod cli;

@@ -1,4 +1,4 @@
-//! The sockets of the TLS ports and the webhook port, which stay open while the agent re-executes itself.
+//! The sockets of the TLS ports, the webhook port and port 80, which stay open while the agent re-executes itself.
 //!
 //! ```text
 //!   stop accepting ──► let requests finish ──► exec, with the sockets ──► the next agent accepts what has queued up
@@ -27,7 +27,8 @@ const UNCLAIMED_SOCKET_TTL: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApplicationPortKind {
     Tls,
-    Webhook,
+    /// The webhook port, and that for ACME challenges.
+    Http,
 }
 
 impl ApplicationPortKind {
@@ -36,7 +37,7 @@ impl ApplicationPortKind {
     fn grace_period(self) -> Duration {
         match self {
             Self::Tls => Duration::from_secs(3),
-            Self::Webhook => Duration::from_secs(1),
+            Self::Http => Duration::from_secs(1),
         }
     }
 }
@@ -55,7 +56,7 @@ pub enum SocketDisposal {
 pub struct ApplicationPorts {
     /// For each kind, the request to stop accepting. A port holds a receiver until its connections have ended.
     tls_stop: watch::Sender<Option<SocketDisposal>>,
-    webhook_stop: watch::Sender<Option<SocketDisposal>>,
+    http_stop: watch::Sender<Option<SocketDisposal>>,
     /// The sockets that listen although nothing accepts from them.
     idle_sockets: Arc<Mutex<Vec<TcpListener>>>,
 }
@@ -96,7 +97,7 @@ impl ApplicationPorts {
     /// Stops accepting on all ports, and returns when their connections have finished or have been cut. That takes at
     /// most four seconds.
     pub async fn stop_accepting(&self, disposal: SocketDisposal) {
-        for kind in [ApplicationPortKind::Tls, ApplicationPortKind::Webhook] {
+        for kind in [ApplicationPortKind::Tls, ApplicationPortKind::Http] {
             let request = self.stop_request(kind);
             request.send_replace(Some(disposal));
             request.closed().await;
@@ -116,7 +117,7 @@ impl ApplicationPorts {
     fn stop_request(&self, kind: ApplicationPortKind) -> &watch::Sender<Option<SocketDisposal>> {
         match kind {
             ApplicationPortKind::Tls => &self.tls_stop,
-            ApplicationPortKind::Webhook => &self.webhook_stop,
+            ApplicationPortKind::Http => &self.http_stop,
         }
     }
 

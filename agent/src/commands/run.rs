@@ -206,11 +206,14 @@ async fn serve(
     // The monitoring of this node and its forest.
     let probe_results = services.start_probes(&outputs, &children, proxy.as_ref(), status.digests);
     let forest_health = services.start_health_endpoints();
-    services.start_scheduler_and_notifier(&common.config, &forest_health, status.background);
+    services.start_scheduler_and_notifier(&common.config, &forest_health, status.background.clone());
 
     // The node's membership in the cluster.
     let reconcile_requests = Arc::new(Notify::new());
     let restarts = services.start_membership(&forest_health, &reconcile_requests, status.gate);
+
+    // The certificate of the TLS ports.
+    services.start_acme(ports, &reconcile_requests, status.background);
 
     // NimsForest's failover, which sends its requests to the supervisors like the reconciler's steps.
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();

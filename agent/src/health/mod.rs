@@ -6,6 +6,7 @@
 
 mod accept;
 mod caller;
+mod client_certificate;
 mod conn_limit;
 pub mod fanout;
 mod forest_cache;

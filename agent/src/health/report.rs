@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use forest_basics::engine_exit::LastEngineExit;
+use forest_basics::fault::Fault;
 use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
 use forest_basics::time::rfc3339;
 use forest_core::diagnosis::suggested_command::fill_placeholder;
@@ -15,6 +16,7 @@ use forest_core::health::{
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
+use super::client_certificate;
 use crate::node::{AcceptedDocument, HealthCheckMeasurement, MAX_PROBE_DURATION, NodeStatus};
 
 /// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
@@ -106,7 +108,7 @@ pub fn build_report(
         local_users: node_status.network.local_users.clone(),
         ingress: node_status.network.ingress_endpoint.clone(),
         tls_ports_digest: node_status.network.tls_ports_digest.clone(),
-        acme: None,
+        acme: background.acme,
         notes: build_notes(node_status),
         checks,
     };
@@ -173,6 +175,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.binaries = RunningBinaries::default();
     report.local_users = None;
     report.verification = None;
+    report.acme = None;
     report.notifications = None;
     report.boot = None;
     report.address = None;
@@ -255,12 +258,13 @@ fn build_checks(
         };
 
         if check.status == HealthStatus::Pass
-            && let Some((reason, message)) = find_warning(name, node_status, trust, wall_clock)
+            && let Some(fault) = find_warning(name, node_status, trust, wall_clock)
         {
             check.status = HealthStatus::Warn;
-            check.reason = Some(reason.into());
-            check.output = format!("{message}; {}", reason.remedy());
-            check.cause = Some(message);
+            check.reason = Some(fault.reason.into());
+            check.output = format!("{}; {}", fault.message, fault.remedy());
+            check.remedy = fault.remedy_override;
+            check.cause = Some(fault.message);
         }
 
         if let Some(age) = age.filter(|age| *age > max_age) {
@@ -281,26 +285,25 @@ fn build_checks(
     })
 }
 
-/// Returns the reason and the message with which the check `name` warns even if its probe has passed.
+/// Returns the fault with which the check `name` warns even if its probe has passed.
 fn find_warning(
     name: HealthCheckName,
     node_status: &NodeStatus,
     trust: HttpCallerTrustLevel,
     wall_clock: Timestamp,
-) -> Option<(Reason, String)> {
+) -> Option<Fault> {
     match name {
         HealthCheckName::PeersReachable if let Some(days) = days_until_expiry(node_status, wall_clock) => {
-            Some((Reason::CertificateExpiring, format!("this node's TLS certificate expires in {days} days")))
+            Some(Fault::new(
+                Reason::CertificateExpiring,
+                format!("this node's TLS certificate expires in {days} days"),
+            ))
         }
-        HealthCheckName::PeersReachable => {
-            let not_after = expiring_supplied_certificate(node_status, wall_clock)?;
-            let message = format!("the certificate for external clients is not valid after {not_after}");
-            Some((Reason::SuppliedCertificateExpiring, message))
-        }
+        HealthCheckName::PeersReachable => client_certificate::find_warning(node_status, trust, wall_clock),
         HealthCheckName::NatsJetstream if let Some(store) = full_store(node_status) => {
             let message =
                 format!("the {store} store has reached its limit, so the server refuses new messages");
-            Some((Reason::StoreFull, message))
+            Some(Fault::new(Reason::StoreFull, message))
         }
         HealthCheckName::NatsJetstream => {
             let failure = node_status.gate.borrow().as_ref()?.failure.clone()?;
@@ -308,7 +311,7 @@ fn find_warning(
                 HttpCallerTrustLevel::Trusted => failure.message,
                 HttpCallerTrustLevel::Untrusted => "a change has damaged replicas on this node".to_owned(),
             };
-            Some((Reason::GateFailed, message))
+            Some(Fault::new(Reason::GateFailed, message))
         }
         _ => None,
     }
@@ -330,16 +333,6 @@ fn days_until_expiry(node_status: &NodeStatus, wall_clock: Timestamp) -> Option<
         return None;
     }
     Some(remaining.as_hours() / 24)
-}
-
-/// Returns the time at which the operator's own certificate expires, once the last third of its life has begun.
-fn expiring_supplied_certificate(node_status: &NodeStatus, wall_clock: Timestamp) -> Option<Timestamp> {
-    let document = node_status.cluster.signed_document.as_ref()?.content();
-    let certificate = document.supplied_certificate.as_ref()?;
-    if wall_clock < certificate.renewal_time() || !document.spec.has_external_clients() {
-        return None;
-    }
-    Some(certificate.not_after)
 }
 
 fn observed_to_json(observed: HealthCheckMeasurement, now: Instant) -> Value {

@@ -177,9 +177,11 @@ pub(crate) fn status_with_supplied_certificate(remaining_days: i64) -> NodeStatu
 fn supplied_certificate_of_a_tls_port_warns_in_the_last_third_of_its_life() {
     let warns = |remaining_days| {
         let report = full_report(&status_with_supplied_certificate(remaining_days));
-        report.checks[HealthCheckName::PeersReachable].has_reason(Reason::SuppliedCertificateExpiring)
+        report.checks[HealthCheckName::PeersReachable].reason.as_ref().and_then(ReceivedReasonCode::known)
     };
-    assert_eq!([31, 29, -1].map(warns), [false, true, true]);
+    let expected =
+        [None, Some(Reason::SuppliedCertificateExpiring), Some(Reason::SuppliedCertificateExpired)];
+    assert_eq!([31, 29, -1].map(warns), expected);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
 use forest_core::signed_document::SignedDocumentVersion;
+use tokio::sync::watch;
 
 /// How peers and clients reach this node.
 #[derive(Debug, Clone, Default)]
@@ -32,6 +33,8 @@ pub struct ObservedNetwork {
     pub certificate: Option<CertificateReport>,
     /// That certificate, its intermediate and its private key, as PEM.
     pub chain_and_key: Option<Arc<Secret>>,
+    /// The automatic certificate in the same form. The ACME service sets it.
+    pub acme_chain_and_key: watch::Sender<Option<Arc<Secret>>>,
     /// The signed document's digest of the TLS ports, while the agent serves all of them.
     pub tls_ports_digest: Option<String>,
 }

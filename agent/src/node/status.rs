@@ -12,8 +12,9 @@ use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{
-    AgentStep, EngineLoad, HealthCheckName, JetStreamUsageReport, MachineBootReport, NimsforestDrainProgress,
-    NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck, ScheduledVerificationReport,
+    AcmeReport, AgentStep, EngineLoad, HealthCheckName, JetStreamUsageReport, MachineBootReport,
+    NimsforestDrainProgress, NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck,
+    ScheduledVerificationReport,
 };
 use forest_core::keys::OperatorPublicKey;
 use forest_core::signed_document::SignedDocumentVersion;
@@ -75,12 +76,13 @@ impl NodeStatus {
     }
 }
 
-/// The state of the work that the nodes share. Each field is `None` while this node takes no part in that work.
+/// The state of the work in the background. Each field is `None` while this node takes no part in that work.
 #[derive(Debug, Clone, Default)]
 pub struct BackgroundStatus {
     pub backup: Option<ScheduledBackupStatus>,
     pub verification: Option<ScheduledVerificationReport>,
     pub notifications: Option<NotificationReport>,
+    pub acme: Option<AcmeReport>,
 }
 
 /// The digests of a node's binaries. Each is `None` while it is unknown.

@@ -9,6 +9,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::acme::AcmeService;
 use crate::application_ports::ApplicationPorts;
 use crate::commands::AgentCliCommandError;
 use crate::config::AgentSettings;
@@ -192,6 +193,24 @@ impl Services {
             status,
         };
         self.spawn(notifier.run());
+    }
+
+    /// Starts to keep the automatic certificate current. The stored one is available when this returns.
+    pub(super) fn start_acme(
+        &mut self,
+        ports: &ApplicationPorts,
+        reconcile_requests: &Arc<Notify>,
+        status: watch::Sender<BackgroundStatus>,
+    ) {
+        let service = AcmeService {
+            settings: Arc::clone(&self.settings),
+            observed: self.observed.clone(),
+            ports: ports.clone(),
+            status,
+            reconcile_requests: Arc::clone(reconcile_requests),
+        };
+        service.restore_certificate();
+        self.spawn(service.run());
     }
 
     /// Starts the tasks that help servers to join and to restart, and that restore replica counts afterwards.

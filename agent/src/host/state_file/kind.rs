@@ -55,6 +55,8 @@ state_files! {
     NimsforestVersion = (State, "nimsforest-version.json"),
     /// The node's certificate. If it is lost, a new one is issued.
     Certificate = (Secret, "certificate.json"),
+    /// The automatic certificate, its key and the history of its orders. If it is lost, a new one is ordered.
+    AcmeCertificate = (Secret, "acme.json"),
     /// The newest signed document that the node has accepted. If it is lost, the one on the share is verified against
     /// agent.yaml alone.
     SignedDocument = (Secret, "signed-document.json"),

@@ -159,7 +159,7 @@ impl WebhookService {
         if parsed.port() == self.settings.nimsforest_webhook_listen().port() {
             return Err(fault("NimsForest itself listens on that port").with_remedy(remedy));
         }
-        self.ports.open(ApplicationPortKind::Webhook, parsed).map_err(|err| fault(&err.to_string()))
+        self.ports.open(ApplicationPortKind::Http, parsed).map_err(|err| fault(&err.to_string()))
     }
 
     /// Returns whether NimsForest is operational here, and has opened no webhook port. A closed port shows that to `doctor`.

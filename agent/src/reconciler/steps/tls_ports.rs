@@ -1,4 +1,5 @@
-//! Step `tls_ports`: runs a [`TlsProxy`] for each `tls_port` of the spec, with the certificate that external clients get.
+//! Step `tls_ports`: runs a [`TlsProxy`] for each `tls_port` of the spec. It presents the automatic certificate if it is
+//! to have one and the node has obtained it, and otherwise the one that external clients get.
 //!
 //! A port that cannot be served is reported, and does not affect the others. No port opens before the firewall limits its
 //! sources, and none leads to a service that trusts local callers.
@@ -85,9 +86,9 @@ impl TlsPortsReconcileStep {
                 continue;
             }
 
-            let config =
-                TlsProxyConfig { target_port: entry.port, chain_and_key: Arc::clone(&chain_and_key) };
-            desired.configs.insert(tls_port, config);
+            let automatic = entry.certificate.and(observed.network.acme_chain_and_key.borrow().clone());
+            let chain_and_key = automatic.unwrap_or_else(|| Arc::clone(&chain_and_key));
+            desired.configs.insert(tls_port, TlsProxyConfig { target_port: entry.port, chain_and_key });
         }
 
         desired.digest = secrets.document.content().tls_ports_digest();

@@ -1,0 +1,270 @@
+//! Decides when a node orders a certificate, from a history that survives restarts. This module does no I/O.
+//!
+//! The nodes do not coordinate, so each keeps to its share of [Let's Encrypt's limits](https://letsencrypt.org/docs/rate-limits/):
+//!
+//! | Limit | Share of a node |
+//! | --- | --- |
+//! | 5 certificates a week for one set of identifiers | All 5, because the set has the node's own address |
+//! | 50 certificates a week for one domain | An equal part |
+//! | 5 failed validations an hour for one identifier and account | An equal part, or a time slot with more than five nodes |
+//!
+//! An action counts from the moment before its request until it is known to be harmless. The waits shrink with the
+//! lifetime of the certificates if that is far shorter than those of Let's Encrypt.
+
+use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
+use forest_core::health::{AcmeCertificateReport, AcmeFailure, AcmeReport};
+use jiff::{SignedDuration, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::goal::AcmeGoal;
+use crate::host::state_file::{AgentStateFileContents, StateFileKind};
+
+const CERTIFICATES_PER_SET: usize = 5;
+const CERTIFICATES_PER_DOMAIN: usize = 50;
+const FAILED_VALIDATIONS_PER_HOUR: usize = 5;
+const HOUR: SignedDuration = SignedDuration::from_hours(1);
+const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);
+/// Added to each of the CA's periods, because it counts an action later than the agent does.
+const MARGIN: SignedDuration = SignedDuration::from_mins(2);
+/// Length of a node's turn in a forest of more than five nodes. An hour overlaps at most five of them.
+const SLOT_LENGTH: SignedDuration = SignedDuration::from_mins(16);
+
+/// Delay after the first failed attempt. It doubles with each further one.
+const INITIAL_RETRY_DELAY: SignedDuration = SignedDuration::from_secs(5);
+const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(15);
+/// The longest delay after a failure that the agent has found without asking the CA.
+const MAX_LOCAL_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(1);
+
+/// A certificate that the CA has issued.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct IssuedCertificate {
+    /// The URL of the CA's directory.
+    pub(super) directory: String,
+    pub(super) identifiers: Vec<String>,
+    /// The certificate, its intermediates and its private key, as PEM.
+    #[serde(with = "forest_basics::secret::exposed")]
+    pub(super) chain_and_key: Secret,
+    pub(super) not_before: Timestamp,
+    pub(super) not_after: Timestamp,
+}
+
+impl IssuedCertificate {
+    fn lifetime(&self) -> SignedDuration {
+        self.not_after.duration_since(self.not_before)
+    }
+
+    fn matches(&self, goal: &AcmeGoal) -> bool {
+        self.directory == goal.ca.directory_url() && self.identifiers == goal.identifiers
+    }
+}
+
+/// The node's last certificate, and the history of its orders.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AcmeState {
+    certificate: Option<IssuedCertificate>,
+    /// The settings to which `attempts` and `failure` belong.
+    settings_digest: String,
+    /// The number of attempts since the last success, and the time of the latest one.
+    attempts: Option<(u32, Timestamp)>,
+    failure: Option<AcmeFailure>,
+    /// The directory of the CA to which the remaining fields belong.
+    directory: String,
+    /// The start of the last validation, unless that has succeeded.
+    failed_validation_at: Option<Timestamp>,
+    /// The certificates that the CA may have issued in the last week, oldest first.
+    issuances: Vec<Issuance>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Issuance {
+    at: Timestamp,
+    identifiers: Vec<String>,
+}
+
+impl AgentStateFileContents for AcmeState {
+    const KIND: StateFileKind = StateFileKind::AcmeCertificate;
+}
+
+impl AcmeState {
+    /// Forgets the part of the history that does not apply to `goal`. The certificate stays until it has a successor.
+    pub(super) fn adopt(&mut self, goal: &AcmeGoal, now: Timestamp) {
+        if self.settings_digest != goal.settings_digest {
+            self.settings_digest.clone_from(&goal.settings_digest);
+            self.attempts = None;
+            self.failure = None;
+        }
+        if self.directory != goal.ca.directory_url() {
+            goal.ca.directory_url().clone_into(&mut self.directory);
+            self.failed_validation_at = None;
+            self.issuances.clear();
+        }
+
+        // A clock that was far ahead must not postpone the next order by as much.
+        let times = self.issuances.iter_mut().map(|issuance| &mut issuance.at);
+        for time in
+            times.chain(&mut self.failed_validation_at).chain(self.attempts.iter_mut().map(|(_, at)| at))
+        {
+            *time = now.min(*time);
+        }
+    }
+
+    /// Returns the earliest time at which the next attempt is both needed and allowed. It can be before `now`.
+    pub(super) fn next_attempt_at(&self, goal: &AcmeGoal, now: Timestamp) -> Timestamp {
+        let limits = [
+            self.renewal_time(goal),
+            self.retry_time(),
+            self.validation_time(goal),
+            self.issuance_time(goal),
+        ];
+        let earliest = limits.into_iter().flatten().max().unwrap_or(Timestamp::UNIX_EPOCH);
+
+        // The operator waits for a first order, and has just been shown that it needs port 80.
+        let is_first_order = self.matching_certificate(goal).is_none() && self.failed_validation_at.is_none();
+        if goal.node_count <= FAILED_VALIDATIONS_PER_HOUR || is_first_order {
+            return earliest;
+        }
+        earliest.max(own_slot_start(goal, earliest.max(now)))
+    }
+
+    fn renewal_time(&self, goal: &AcmeGoal) -> Option<Timestamp> {
+        let certificate = self.matching_certificate(goal)?;
+        let half_life = certificate.not_before + certificate.lifetime() / 2;
+
+        // If the clock is days ahead, a new certificate seems to be due at once.
+        let last_issued_at =
+            self.issuances.last().filter(|_| self.attempts.is_none()).map(|issuance| issuance.at);
+        Some(last_issued_at.map_or(half_life, |at| half_life.max(at + certificate.lifetime() / 4)))
+    }
+
+    fn retry_time(&self) -> Option<Timestamp> {
+        let (count, attempted_at) = self.attempts?;
+        let reason = self.failure.as_ref().and_then(|failure| failure.reason.known());
+        let limit = match reason {
+            Some(Reason::AcmeNoPublicAddress | Reason::AcmePortUnavailable | Reason::AcmeNameUnresolved) => {
+                MAX_LOCAL_RETRY_DELAY
+            }
+            _ => MAX_RETRY_DELAY,
+        };
+
+        let delay = INITIAL_RETRY_DELAY.saturating_mul(2_i32.saturating_pow(count.saturating_sub(1)));
+        Some(attempted_at + delay.min(self.fit_to_lifetime(limit)))
+    }
+
+    fn validation_time(&self, goal: &AcmeGoal) -> Option<Timestamp> {
+        let per_hour = (FAILED_VALIDATIONS_PER_HOUR / goal.node_count.max(1)).max(1);
+        let interval = HOUR / i32::try_from(per_hour).unwrap_or(1) + MARGIN;
+        Some(self.failed_validation_at? + self.fit_to_lifetime(interval))
+    }
+
+    fn issuance_time(&self, goal: &AcmeGoal) -> Option<Timestamp> {
+        let per_node = (CERTIFICATES_PER_DOMAIN / goal.node_count.max(1)).max(1);
+        let newest_first = self.issuances.iter().rev();
+        let mut of_same_set =
+            newest_first.clone().filter(|issuance| issuance.identifiers == goal.identifiers);
+
+        let oldest_counted =
+            [of_same_set.nth(CERTIFICATES_PER_SET - 1), newest_first.clone().nth(per_node - 1)];
+        let oldest_counted = oldest_counted.into_iter().flatten().map(|issuance| issuance.at).max()?;
+        let period = self.lifetime().map_or(WEEK + MARGIN, |lifetime| (WEEK + MARGIN).min(lifetime * 2));
+        Some(oldest_counted + period)
+    }
+
+    /// Shortens `delay`, so that twenty attempts fit into the lifetime of a certificate.
+    fn fit_to_lifetime(&self, delay: SignedDuration) -> SignedDuration {
+        self.lifetime().map_or(delay, |lifetime| delay.min(lifetime / 20).max(INITIAL_RETRY_DELAY))
+    }
+
+    /// Returns the lifetime of the present CA's certificates, if the node has had one.
+    fn lifetime(&self) -> Option<SignedDuration> {
+        let certificate =
+            self.certificate.as_ref().filter(|certificate| certificate.directory == self.directory);
+        certificate.map(IssuedCertificate::lifetime)
+    }
+
+    fn matching_certificate(&self, goal: &AcmeGoal) -> Option<&IssuedCertificate> {
+        self.certificate.as_ref().filter(|certificate| certificate.matches(goal))
+    }
+
+    pub(super) fn begin_attempt(&mut self, now: Timestamp) {
+        let count = self.attempts.map_or(0, |(count, _)| count);
+        self.attempts = Some((count.saturating_add(1), now));
+    }
+
+    pub(super) fn begin_validation(&mut self, now: Timestamp) {
+        self.failed_validation_at = Some(now);
+    }
+
+    pub(super) fn confirm_validation(&mut self) {
+        self.failed_validation_at = None;
+    }
+
+    pub(super) fn begin_issuance(&mut self, goal: &AcmeGoal, now: Timestamp) {
+        self.issuances.retain(|issuance| now < issuance.at + WEEK + MARGIN);
+        self.issuances.push(Issuance { at: now, identifiers: goal.identifiers.clone() });
+    }
+
+    /// Takes back [`Self::begin_issuance`], because the CA has refused.
+    pub(super) fn withdraw_issuance(&mut self) {
+        self.issuances.pop();
+    }
+
+    pub(super) fn record_certificate(&mut self, certificate: IssuedCertificate) {
+        self.certificate = Some(certificate);
+        self.attempts = None;
+        self.failure = None;
+    }
+
+    /// Records the end of a failed attempt, and returns whether its cause differs from the previous one's.
+    pub(super) fn record_failure(&mut self, fault: &Fault, now: Timestamp) -> bool {
+        let previous = self.failure.take();
+        let since = previous.as_ref().map_or(now, |previous| previous.since);
+
+        // The many attempts while a name did not resolve must not prolong the delay after the CA's first error.
+        if previous.as_ref().is_some_and(|previous| previous.reason.known() != Some(fault.reason)) {
+            self.attempts = Some((1, now));
+        }
+
+        let is_new = previous.is_none_or(|previous| previous.message != fault.message);
+        self.failure = Some(AcmeFailure {
+            reason: fault.reason.into(),
+            message: fault.message.clone(),
+            since,
+            last_at: now,
+        });
+        is_new
+    }
+
+    /// Returns the last certificate, its intermediates and its private key, as PEM.
+    pub(super) fn chain_and_key(&self) -> Option<&Secret> {
+        self.certificate.as_ref().map(|certificate| &certificate.chain_and_key)
+    }
+
+    pub(super) fn report(&self, goal: &AcmeGoal, now: Timestamp) -> AcmeReport {
+        let certificate = self.certificate.as_ref().map(|certificate| AcmeCertificateReport {
+            matches_settings: certificate.matches(goal),
+            not_before: certificate.not_before,
+            not_after: certificate.not_after,
+        });
+        AcmeReport {
+            settings_digest: goal.settings_digest.clone(),
+            identifiers: goal.identifiers.clone(),
+            certificate,
+            failure: self.failure.clone(),
+            next_attempt_at: self.next_attempt_at(goal, now).max(now),
+        }
+    }
+}
+
+/// Returns the start of this node's first slot that has not ended at `time`.
+fn own_slot_start(goal: &AcmeGoal, time: Timestamp) -> Timestamp {
+    let [index, count] = [goal.node_index, goal.node_count].map(|number| i64::try_from(number).unwrap_or(1));
+    let current = time.as_second() / SLOT_LENGTH.as_secs();
+    let own = current + (index - current).rem_euclid(count);
+    Timestamp::from_second(own * SLOT_LENGTH.as_secs()).unwrap_or(time)
+}
+
+#[cfg(test)]
+mod tests;

@@ -71,11 +71,17 @@ impl<'a> ConfigField<'a> {
         ConfigProblem { key: join(&self.path, key), ..self.at(key).problem(message, remedy) }
     }
 
-    /// Returns the value, or else its default, as a non-empty, single-line string.
+    /// Returns the value, or else its default, as a non-empty string. Only PEM text may have several lines.
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the value is empty or not a plain scalar.
     pub fn text(&self) -> Result<&'a str, ConfigProblem> {
+        if let Some(YamlValue::Pem(text)) = self.value()
+            && self.schema["x-type"] == "PEM text"
+        {
+            return Ok(text);
+        }
+
         match self.node.map_or(self.schema["default"].as_str(), YamlNode::text) {
             Some("") => Err(self.problem("is empty", "set a value, or remove the key")),
             Some(text) => Ok(text),
@@ -192,7 +198,7 @@ impl<'a> ConfigField<'a> {
             None | Some(YamlValue::Empty) => {
                 return self.problem("has no value", "set one, or remove the key");
             }
-            Some(YamlValue::RejectedScalar) => {
+            Some(YamlValue::RejectedScalar | YamlValue::Pem(_)) => {
                 let remedy = "write it on one line, without control characters";
                 return self.problem("is not plain text on one line", remedy);
             }

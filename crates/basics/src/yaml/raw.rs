@@ -15,6 +15,8 @@ use super::error::{ConfigProblem, YamlLineAndColumn};
 
 /// Maximum length of a YAML scalar in bytes, equal to the limit for a path.
 const MAX_SCALAR_BYTES: usize = 4096;
+/// Maximum length of a list of PEM certificates in bytes, which is enough for eight RSA roots.
+const MAX_PEM_BYTES: usize = 16 << 10;
 
 /// Maximum number of values, lists and mappings in a YAML file. Real files have a few dozen, and each takes a hundred
 /// times as much memory as its text.
@@ -39,7 +41,9 @@ pub enum YamlValue {
     Empty,
     /// A YAML scalar as written, with quoting resolved.
     Text(String),
-    /// A YAML scalar that spans several lines, contains control characters or is too long. Its text is discarded.
+    /// A YAML scalar of several lines that begins with a PEM certificate. Only a key of the type `PEM text` accepts it.
+    Pem(String),
+    /// Any other YAML scalar that spans several lines, contains control characters or is too long. Its text is discarded.
     RejectedScalar,
     /// A YAML list.
     List(Vec<YamlNode>),
@@ -120,6 +124,7 @@ impl YamlNode {
     fn new(yaml: Spanned<ParsedYaml>, source: &str) -> Self {
         let kind = match yaml.value {
             ParsedYaml::Null => YamlValue::Empty,
+            ParsedYaml::Text(text) if is_pem(&text) => YamlValue::Pem(text),
             ParsedYaml::Text(text) => validate_scalar(source_text(&yaml.referenced, source).map(|_| text)),
             ParsedYaml::NumberOrBool => {
                 validate_scalar(source_text(&yaml.referenced, source).map(str::to_owned))
@@ -154,6 +159,12 @@ fn source_text<'a>(location: &Location, source: &'a str) -> Option<&'a str> {
     let start = usize::try_from(start).ok()?;
     let end = start.checked_add(usize::try_from(len).ok()?)?;
     source.get(start..end).filter(|text| !text.contains(['\n', '\r']))
+}
+
+fn is_pem(text: &str) -> bool {
+    text.starts_with("-----BEGIN CERTIFICATE-----\n")
+        && text.len() <= MAX_PEM_BYTES
+        && text.chars().all(|character| character == '\n' || !character.is_control())
 }
 
 fn validate_scalar(text: Option<String>) -> YamlValue {

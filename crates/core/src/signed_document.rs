@@ -334,6 +334,9 @@ impl ForestDocument {
 
     /// Replaces the operators, and remembers those that are no longer listed.
     pub fn set_operators(&mut self, operators: Vec<OperatorPublicKey>) {
+        if self.operators.iter().any(|key| !operators.contains(key)) {
+            self.replace_acme_account_key();
+        }
         self.former_operators.extend(std::mem::replace(&mut self.operators, operators));
         self.former_operators.retain(|key| !self.operators.contains(key));
     }

@@ -93,6 +93,8 @@ impl ForestDocument {
         self.revoke(&revoked.id);
         if !self.revokes(&revoked.key) {
             self.former_members.push(revoked.clone());
+            // The node was admitted only in the other fork, which had the same account key.
+            self.replace_acme_account_key();
         }
     }
 

@@ -322,3 +322,18 @@ fn acme_account_key_is_sealed_and_changes_when_a_node_is_removed() {
     document.set_spec(ForestSpec::new(grove()));
     assert_eq!(document.acme_account_key(), None);
 }
+
+#[test]
+fn acme_account_key_changes_when_an_operator_is_removed() {
+    let (key, mut document) = key_and_document();
+    let ports = "ports: { hooks: { port: 8081, tls_port: 443, from: [any], certificate: auto } }";
+    document.set_spec(ForestSpec::parse(&format!("name: grove\n{ports}")).unwrap());
+    let first_key = document.acme_account_key().unwrap().clone();
+    let other = OperatorKey::generate().unwrap().public_key().clone();
+
+    document.set_operators(vec![key.public_key().clone(), other.clone()]);
+    assert_eq!(document.acme_account_key(), Some(&first_key));
+
+    document.set_operators(vec![other]);
+    assert_ne!(document.acme_account_key().unwrap(), &first_key);
+}

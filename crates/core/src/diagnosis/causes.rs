@@ -3,6 +3,7 @@
 
 use forest_basics::reason::{HealthStatus, Reason};
 
+use super::certificates::ACME_REASONS;
 use super::problem::add_names;
 use super::{ForestState, Problem, ProblemSubject};
 use crate::streams::StreamProblem;
@@ -91,6 +92,9 @@ fn is_same_cause(first: &Problem, second: &Problem) -> bool {
     match second.subject {
         // The message and the remedy of one node that is down would not be true for another.
         ProblemSubject::Node => first.message == second.message && first.remedy == second.remedy,
+        ProblemSubject::NodeCheck if is_any_of(second, &ACME_REASONS) => {
+            first.reason == second.reason && first.remedy == second.remedy
+        }
         ProblemSubject::NodeCheck | ProblemSubject::Share => {
             first.reason == second.reason
                 && (first.subject != ProblemSubject::Node || first.nodes == second.nodes)

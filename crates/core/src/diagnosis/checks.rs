@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 
+use super::certificates::{self, ACME_REASONS, EXPIRY_EFFECT};
 use super::outage::describe_outage;
 use super::{ForestState, Problem, ProblemSubject, Remedy, Symptom};
 use crate::diagnosis::suggested_command::for_node;
@@ -106,7 +107,8 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let of_node =
         |report| root_checks(report).into_iter().map(move |root| check_problem(state, report, &root));
     let gates = state.reports().filter_map(|report| hidden_gate_problem(state, report));
-    state.reports().flat_map(of_node).chain(gates).collect()
+    let expiries = state.reports().filter_map(|report| certificates::find_hidden_expiry(state, report));
+    state.reports().flat_map(of_node).chain(gates).chain(expiries).collect()
 }
 
 /// Returns the problem of a failed gate whose check has another reason to report, such as a peer that is down.
@@ -165,19 +167,20 @@ fn check_problem(state: &ForestState<'_>, report: &HealthReport, root: &RootChec
     for name in &root.consequences {
         problem.add_symptom(observe(*name));
     }
-    if root.is_fatal { problem.failing() } else { problem }
+    if root.is_fatal { problem.failing() } else { certificates::refine(report, problem) }
 }
 
 fn is_explained_by_log(reason: Reason) -> bool {
-    matches!(
-        reason,
-        Reason::Stale
-            | Reason::EngineExited
-            | Reason::EngineCrashLoop
-            | Reason::NatsUnreachable
-            | Reason::NatsNoRoundTrip
-            | Reason::MemberNotCurrent
-    )
+    ACME_REASONS.contains(&reason)
+        || matches!(
+            reason,
+            Reason::Stale
+                | Reason::EngineExited
+                | Reason::EngineCrashLoop
+                | Reason::NatsUnreachable
+                | Reason::NatsNoRoundTrip
+                | Reason::MemberNotCurrent
+        )
 }
 
 /// Tells the name of a node from that of the witness.
@@ -204,9 +207,16 @@ fn suspects(state: &ForestState<'_>, report: &HealthReport, name: HealthCheckNam
 /// Returns the effect of a check that warns while the server works.
 fn effect_of(name: HealthCheckName, reason: Option<Reason>) -> &'static str {
     match (name, reason) {
-        (_, Some(Reason::CertificateExpiring | Reason::SuppliedCertificateExpiring)) => {
-            "new connections fail once the certificate has expired"
-        }
+        (
+            _,
+            Some(
+                Reason::CertificateExpiring
+                | Reason::SuppliedCertificateExpiring
+                | Reason::AcmeRenewalFailing,
+            ),
+        ) => "new connections fail once the certificate has expired",
+        (_, Some(Reason::SuppliedCertificateExpired | Reason::AcmeCertificateExpired)) => EXPIRY_EFFECT,
+        (_, Some(Reason::AcmeCertificateMissing)) => "public clients may reject the node's TLS ports",
         (_, Some(Reason::IngressUnavailable)) => "external clients cannot connect to the node",
         (_, Some(Reason::TlsPortUnavailable)) => "connections to that port of the node fail",
         (_, Some(Reason::RouteToNonMember)) => "another server can read all messages",

@@ -11,6 +11,7 @@
 //! [`diagnose`]. They differ only in how much they have observed.
 
 mod causes;
+mod certificates;
 mod checks;
 mod feasibility;
 mod liveness;

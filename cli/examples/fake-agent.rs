@@ -212,6 +212,7 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
         "nimsforest_start": null, "stored_document": read_document(config).ok().map(|document| document.summary()),
         "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "tls_ports_digest": null,
+        "acme": null,
         "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null, "local_users": null,
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null, "external_connections": null,
             "client_messages_per_second": null, "load_average_percent": cpu},

@@ -10,7 +10,7 @@ use forest_basics::http::{self, system_roots};
 use forest_basics::secret::Secret;
 use forest_core::keys::ca::SuppliedCertificate;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{CertificateFilesSpec, ClientsSpec};
+use forest_core::spec::{AcmeSpec, CertificateFilesSpec, ClientsSpec};
 use jiff::Timestamp;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
@@ -98,6 +98,14 @@ pub(crate) fn client_tls_config(document: &ForestDocument) -> ClientConfig {
     pinned.unwrap_or_else(|| {
         ClientConfig::builder().with_root_certificates(root_store(ca.as_deref())).with_no_client_auth()
     })
+}
+
+/// Returns the TLS configuration of a client that trusts only the operating system's roots and `acme.roots`.
+pub(crate) fn acme_tls_config(acme: &AcmeSpec) -> ClientConfig {
+    http::install_crypto_provider();
+    let mut roots = root_store(None);
+    roots.add_parsable_certificates(parse_pem(acme.roots.as_deref().unwrap_or_default()));
+    ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()
 }
 
 /// Returns whether the first certificate in the PEM text `chain` is its own issuer.

@@ -1,8 +1,10 @@
 //! Completes a handshake at each client URL that morpheus prints, and at each TLS port, for `morpheus doctor`.
 //!
 //! All URLs are tried concurrently. Those of a node that is down are skipped, because that node has a finding of its own.
+//! The same holds for a URL whose certificate is missing or has expired.
 //! A failure is only a note if the URL is not meant to be reachable from this machine.
 
+pub(crate) mod automatic_certificate;
 mod handshake;
 
 use std::io;
@@ -18,13 +20,15 @@ use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, ClientProtocol};
 use futures::future::{join_all, select_ok};
 use ipnet::IpNet;
+use jiff::Timestamp;
 use tokio::net::{TcpStream, lookup_host};
 use tokio_rustls::TlsConnector;
 
 use self::handshake::{ClientHandshake, ClientHandshakeOutcome};
 use crate::clients::client_endpoints::{format_url, url_scheme};
+use crate::clients::https_urls::{identifier_addresses, tls_port_hosts};
 use crate::clients::ingress::client_endpoints;
-use crate::clients::supplied_certificate::client_tls_config;
+use crate::clients::supplied_certificate::{acme_tls_config, client_tls_config};
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeHttpClient, NodeProbeResult};
 
@@ -126,7 +130,7 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
     let endpoints = client_endpoints(&clients.hostnames, nodes);
 
     // The ingress servers stop shortly after the last user has been removed.
-    if clients.users.is_empty() {
+    if clients.users.is_empty() || reports_expired_supplied_certificate(probes) {
         return Vec::new();
     }
 
@@ -144,6 +148,7 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
                 _ => ClientHandshake::Ingress(protocol, tls.clone()),
             },
             allowed_sources: allowed_sources.clone(),
+            skipped_addresses: Vec::new(),
         }));
     }
     urls
@@ -151,26 +156,53 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
 
 /// Returns the URL of each `tls_port` at each of the clients' host names, or at each node if there are none.
 fn tls_port_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<ClientUrl> {
-    let tls = TlsConnector::from(Arc::new(client_tls_config(document)));
-    let mut hosts = document.spec.clients.hostnames.clone();
-    if hosts.is_empty() {
-        hosts.extend(probes.iter().map(|probe| probe.target.ip.to_string()));
-    }
+    let has_certificate = |probe: &&NodeProbeResult| {
+        let acme = probe.report().and_then(|report| report.acme.as_ref());
+        acme.is_some_and(|acme| acme.has_usable_certificate(Timestamp::now()))
+    };
+    let (certified, uncertified): (Vec<_>, Vec<_>) = probes.iter().partition(has_certificate);
 
     let mut urls = Vec::new();
     for (name, entry) in &document.spec.ports {
         let Some(port) = entry.tls_port else { continue };
-        for host in &hosts {
+        let (config, skipped_addresses) = match entry.certificate {
+            Some(_) if certified.is_empty() => continue,
+            Some(_) => (acme_tls_config(&document.spec.acme), known_addresses(&uncertified)),
+            None if reports_expired_supplied_certificate(probes) => continue,
+            None => (client_tls_config(document), Vec::new()),
+        };
+
+        let tls = TlsConnector::from(Arc::new(config));
+        for host in tls_port_hosts(&document.spec, entry, probes) {
             urls.push(ClientUrl {
-                text: format_url("tls", host, port),
-                host: host.clone(),
+                text: format_url("tls", &host, port),
+                host,
                 port,
                 handshake: ClientHandshake::TlsPort { tls: tls.clone(), application_port: entry.port },
                 allowed_sources: AllowedSources::parse(&format!("ports.{name}.from"), &entry.from),
+                skipped_addresses: skipped_addresses.clone(),
             });
         }
     }
     urls
+}
+
+/// Returns the addresses at which the nodes were probed, and those for which they order certificates.
+fn known_addresses(probes: &[&NodeProbeResult]) -> Vec<IpAddr> {
+    let mut addresses = Vec::new();
+    for probe in probes {
+        addresses.push(probe.target.ip);
+        if let Some(acme) = probe.report().and_then(|report| report.acme.as_ref()) {
+            addresses.extend(identifier_addresses(acme));
+        }
+    }
+    addresses
+}
+
+fn reports_expired_supplied_certificate(probes: &[NodeProbeResult]) -> bool {
+    let mut checks =
+        probes.iter().filter_map(NodeProbeResult::report).flat_map(|report| report.checks.iter());
+    checks.any(|(_, check)| check.has_reason(Reason::SuppliedCertificateExpired))
 }
 
 /// The networks from which the firewalls accept connections to a port.
@@ -270,6 +302,8 @@ struct ClientUrl {
     handshake: ClientHandshake,
     /// `None` if any source may connect.
     allowed_sources: Option<AllowedSources>,
+    /// The addresses of the nodes that are already reported as having no valid certificate for it.
+    skipped_addresses: Vec<IpAddr>,
 }
 
 impl ClientUrl {
@@ -280,17 +314,18 @@ impl ClientUrl {
             port: address.port(),
             handshake: ClientHandshake::Plain,
             allowed_sources: None,
+            skipped_addresses: Vec::new(),
         }
     }
 
     /// Completes the handshake at the first address of the URL that accepts a connection, as a client would. Does
-    /// nothing if all its addresses are those of nodes that are down.
+    /// nothing if all its addresses are skipped, or are those of nodes that are down.
     async fn check(&self, position: &NetworkPosition) -> Result<(), UrlFailure> {
+        let is_skipped =
+            |ip: IpAddr| position.down_nodes.contains(&ip) || self.skipped_addresses.contains(&ip);
         let addresses: Vec<_> = match within(STEP_TIMEOUT, lookup_host((self.host.as_str(), self.port))).await
         {
-            Ok(addresses) => {
-                addresses.filter(|address| !position.down_nodes.contains(&address.ip())).collect()
-            }
+            Ok(addresses) => addresses.filter(|address| !is_skipped(address.ip())).collect(),
             // A network that this machine reaches only through ssh may have its own DNS.
             Err(_) if position.direct_nodes.is_empty() => {
                 return Err(UrlFailure::Hidden("the name does not resolve outside the nodes' network"));

@@ -209,6 +209,11 @@ impl ApplyOperation<'_> {
             report.error = Some(CliError::new(Reason::SpecDrift, message).with_next(next));
         }
 
+        let is_executed = report.has_succeeded();
+        if is_executed {
+            change.verify_certificates(&plan, &mut report).await;
+        }
+
         if report.result == ChangeResult::Applied {
             let id = &self.spec.name;
             report.add_line(&match change.target.is_planting() {
@@ -216,6 +221,9 @@ impl ApplyOperation<'_> {
                 false => format!("forest {id} now matches the spec"),
             });
             self.add_client_advice(&change.observed.document.spec, &mut report);
+        }
+        if is_executed {
+            change.report_https_urls(&mut report).await;
         }
         Ok(report.into_result())
     }

@@ -10,6 +10,7 @@ mod spec_file;
 mod ssh_keys;
 #[cfg(test)]
 mod tests;
+mod tls_ports;
 
 use forest_basics::error::ReportedError;
 use forest_basics::id::ForestId;
@@ -48,6 +49,7 @@ use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
 pub(super) use self::flags::outdated_file_advice;
 pub(super) use self::inputs::{NewForestInputs, UpgradeInputs};
 pub(super) use self::spec_file::spec_file_advice;
+pub(super) use self::tls_ports::ApplyOutput;
 
 /// A change to a forest that is being prepared.
 pub(super) struct Change<'a> {

@@ -89,14 +89,15 @@ impl DoctorArgs {
         examination.other_problems = urls.findings;
         examination.other_problems.extend(find_backup_problems(share, id).unwrap_or_default());
         let firewall = Vec::from_iter(examination.review_firewall().await);
+        let dns = examination.review_dns().await;
         let logins = Vec::from_iter(examination.review_logins().await);
 
         let Examination { probes, streams, .. } = &examination;
         let state = examination.state();
         let diagnosis = examination.diagnose().require_certainty(id.as_str());
         let rotation = Vec::from_iter(examination.document().and_then(rotation_note));
-        let notes =
-            [examination.notes(), urls.notes, firewall, logins, rotation, collect_notes(probes)].concat();
+        let notes = [examination.notes(), urls.notes, firewall, dns, logins, rotation, collect_notes(probes)]
+            .concat();
 
         let mut text = render(&state, &diagnosis, &notes, cx.ui.is_verbose());
         if let Some(path) = &self.bundle {

@@ -10,7 +10,7 @@ use forest_core::diagnosis::{
     Diagnosis, ForestState, MachineState, NodeObservation, NodeState, Problem, ProblemSubject, Remedy,
     RemedyAction, describe_operation, diagnose,
 };
-use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
+use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::StreamHealthReport;
 use jiff::Timestamp;
@@ -31,7 +31,7 @@ use crate::plan::task::Task;
 use crate::plan::{Operation, journal};
 use crate::record::node_number;
 use crate::transport::probe::NodeProbeResult;
-use crate::ui::Ui;
+use crate::ui::{Ui, format_node_list};
 
 /// Pause between two observations of a forest whose state is still changing.
 const SETTLING_INTERVAL: Duration = Duration::from_secs(1);
@@ -198,6 +198,62 @@ impl<'a> Examination<'a> {
             return None;
         }
         Some(format!("the cloud firewall differs from the spec; `morpheus node repair {name}` {changes}"))
+    }
+
+    /// Adds a problem for the nodes that have their automatic certificates, but are missing from a managed host name.
+    /// Returns notes on those that are left out until they have one.
+    pub(super) async fn review_dns(&mut self) -> Vec<String> {
+        let Some(document) = self.document().filter(|document| document.spec.uses_acme()) else {
+            return Vec::new();
+        };
+        let hostnames = &document.spec.clients.hostnames;
+        if hostnames.is_empty() || self.is_command_running || self.halt().is_some() {
+            return Vec::new();
+        }
+        let managed =
+            match self.forest.provider.machines.managed_hostnames(&self.forest.record, hostnames).await {
+                Ok(managed) => managed,
+                Err(error) => return vec![format!("the DNS records were not checked: {error}")],
+            };
+
+        let mut certified = Vec::new();
+        let mut uncertified = Vec::new();
+        for probe in &self.probes {
+            let node = &probe.target.node;
+            let Some(acme) = probe.report().and_then(|report| report.acme.as_ref()) else { continue };
+            let Some(addresses) = self.forest.nodes.public_addresses.get(node) else { continue };
+            let is_listed =
+                managed.addresses.values().all(|listed| addresses.iter().any(|ip| listed.contains(ip)));
+            if is_listed || document.membership.state_of(node) != Some(MemberState::Active) {
+                continue;
+            }
+
+            if acme.has_usable_certificate(self.probed_at) {
+                certified.push(node.to_string());
+            } else {
+                uncertified.push(node);
+            }
+        }
+
+        let name = self.forest.record.id.as_str();
+        let mut notes = Vec::new();
+        if !uncertified.is_empty() {
+            notes.push(format!(
+                "DNS leaves out {} for lack of a certificate; once that has arrived, run `morpheus node repair {name}`",
+                format_node_list(&uncertified)
+            ));
+        }
+        if !certified.is_empty() {
+            let problem = Problem::new(
+                ProblemSubject::Forest,
+                Reason::DnsRecords,
+                "the node has its certificate, but is missing from the DNS records of clients.hostnames",
+                "clients that use the host names do not reach the node",
+                Remedy::run(name, RemedyAction::Repair { accept_data_loss: false }),
+            );
+            self.other_problems.push(Problem { nodes: certified, ..problem });
+        }
+        notes
     }
 
     /// Adds a problem if only some cloud servers accept this machine's ssh key. Returns a note if none does, which may be
@@ -445,6 +501,8 @@ pub(super) fn add_members<'a>(state: &mut ForestState<'a>, observed: &'a Observe
     }
 }
 
+#[cfg(test)]
+mod certificate_tests;
 #[cfg(test)]
 mod remedy_tests;
 #[cfg(test)]

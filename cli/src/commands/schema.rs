@@ -19,7 +19,7 @@ use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema};
 use serde::Serialize;
 
-use super::change::ChangeReport;
+use super::change::{ApplyOutput, ChangeReport};
 use super::user::output::{UserAddOutput, UserFromOutput, UserListOutput, UserShowOutput};
 use super::{
     VersionOutput, backup, config, connect, doctor, env, events, list, notify, open, operator, revoke,
@@ -54,6 +54,7 @@ const CONFIG_FILE_SCHEMAS: &[NamedSchema] = &[
 /// The outputs of morpheus, then those of forest-agent's commands, then the bodies of its endpoints.
 const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<ChangeReport>("change", "every morpheus command that changes a forest"),
+    output::<ApplyOutput>("apply", "details of morpheus apply, if the forest has a TLS port"),
     output::<backup::create::BackupCreateOutput<'_>>("backup-create", "morpheus backup create"),
     output::<backup::key::BackupKeyOutput>("backup-key", "morpheus backup key"),
     output::<backup::list::BackupListOutput<'_>>("backup-list", "morpheus backup list"),

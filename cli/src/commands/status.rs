@@ -229,7 +229,9 @@ impl StatusView<'_> {
         let endpoints = document.and_then(|document| client_endpoints(&document.clients().hostnames, nodes));
         let external = endpoints.map(|endpoints| endpoints.nats_urls().join(","));
 
-        label_client_access(document.map(|document| &document.spec), external, local)
+        let mut lines = label_client_access(document.map(|document| &document.spec), external, local);
+        lines.extend(self.report.https_urls.lines());
+        lines
     }
 }
 

@@ -20,6 +20,7 @@ pub(crate) mod acknowledge;
 mod balance;
 pub(crate) mod binaries;
 mod bucket;
+pub(crate) mod certificates;
 mod client_addresses;
 mod commit;
 mod data_guard;
@@ -58,7 +59,9 @@ use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::rpc::RestartOptions;
-use forest_core::signed_document::{ForestDocument, OperationOutcome, TrustedDocument};
+use forest_core::signed_document::{
+    ForestDocument, ForestLifecycleStatus, OperationOutcome, TrustedDocument,
+};
 use forest_core::spec::AuthorizedKey;
 use forest_core::streams::data_guard::DataGuard;
 use forest_core::streams::{DataSafetyPlan, DataSafetyReport};
@@ -239,6 +242,7 @@ impl<'a> Executor<'a> {
             step,
             ExecutionStep::StageBinaries
                 | ExecutionStep::UploadSshKeys(_)
+                | ExecutionStep::PrepareValidation
                 | ExecutionStep::SignTarget
                 | ExecutionStep::Run(_)
         );
@@ -253,6 +257,7 @@ impl<'a> Executor<'a> {
         match step {
             ExecutionStep::StageBinaries => preflight::stage_binaries(self, plan).await?,
             ExecutionStep::UploadSshKeys(keys) => ssh_keys::upload(&self.forest, keys).await?,
+            ExecutionStep::PrepareValidation => certificates::prepare_validation(self, &plan.document).await,
             ExecutionStep::SignTarget => self.sign_target(plan).await?,
             ExecutionStep::Run(operation) => self.run(operation).await?,
             ExecutionStep::PublishAddresses => _ = client_addresses::publish_addresses(self, &[]).await?,
@@ -276,6 +281,7 @@ impl<'a> Executor<'a> {
 
     async fn run(&mut self, operation: &Operation) -> Result<(), OperationError> {
         let progress = &mut self.cx.ui.progress();
+        let was_planting = self.document.membership.status == ForestLifecycleStatus::Provisioning;
         let accepted_losses = acknowledge::losses_accepted_for(self, operation).await;
         if operation.suspends_nimsforest() {
             nimsforest::await_nimsforest(self, NimsforestGoal::Suspended, progress).await?;
@@ -315,7 +321,13 @@ impl<'a> Executor<'a> {
             }
             Operation::Rescue(_) | Operation::RemoveNodes(_) => self.locate().await?,
             // The new nodes have just become active.
-            Operation::StartNodes(_) => _ = client_addresses::publish_addresses(self, &[]).await?,
+            Operation::StartNodes(start) => {
+                // `apply` waits for the certificates of a new forest itself.
+                if !was_planting || self.options.spec_source.is_none() {
+                    certificates::await_new_certificates(self, &start.nodes, progress).await;
+                }
+                client_addresses::publish_addresses(self, &[]).await?;
+            }
             _ => {}
         }
         Ok(())

@@ -12,6 +12,7 @@ use futures::future::try_join_all;
 
 use crate::error::CliError;
 use crate::execute::binaries::stage_upgrade;
+use crate::execute::certificates::require_public_addresses;
 use crate::execute::client_addresses::assess_clients;
 use crate::execute::logins::{require_logins, require_logins_for_removal};
 use crate::execute::nimsforest::check_early_resumption;
@@ -57,6 +58,7 @@ pub(crate) async fn preflight(
     if !started.is_empty() {
         describe_machines(order_machines(executor, document, &started, registry).await?, summary);
     }
+    require_public_addresses(&executor.document, document)?;
 
     // A node that the plan removes must not block its own removal.
     let mut staying = executor.forest.record.members.clone();

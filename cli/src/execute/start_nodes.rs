@@ -11,6 +11,7 @@ use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, Member
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::certificates::refresh_dns;
 use crate::execute::monitoring_access::allow_this_machine;
 use crate::execute::share::introduce_share;
 use crate::machines::NodeAwaitingReadiness;
@@ -43,7 +44,13 @@ pub(super) async fn start_nodes(
         CliError::new(Reason::LocalState, message).with_next("please report it as a bug")
     })?;
 
+    // A dead node in DNS would fail the new nodes' orders of certificates, and so would a name without records.
+    if executor.document.admitted_nodes().next().is_some() {
+        refresh_dns(executor).await;
+    }
     let created = order.create(&record, &start.nodes, progress).await?;
+    refresh_dns(executor).await;
+
     if executor.document.share.is_some() {
         // The forest may have had no machines when it was last located.
         executor.locate().await?;

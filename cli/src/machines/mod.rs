@@ -22,6 +22,7 @@ pub(crate) mod ssh_keys;
 pub(crate) mod unmanaged;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::Child;
 use std::time::Duration;
@@ -246,6 +247,12 @@ pub(crate) trait Machines {
         Ok(Duration::ZERO)
     }
 
+    /// Lets a CA validate the nodes for the given target, which is not signed yet: opens port 80 in the cloud firewall,
+    /// and publishes the target's host names. What the signed document requires stays in place.
+    async fn prepare_validation(&self, _: &ForestRecord, _: &ForestDocument) -> Result<(), CliError> {
+        Ok(())
+    }
+
     /// Checks that the given nodes can be created, finished or started again, and changes nothing but caches.
     ///
     /// `record` is the target, which need not be signed yet. It has new nodes as joining members, and no binaries if
@@ -442,6 +449,8 @@ pub(crate) struct FirewallReview {
 #[derive(Default)]
 pub(crate) struct ManagedHostnames {
     pub(crate) names: Vec<String>,
+    /// The addresses to which each of them leads now.
+    pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
     /// Remarks about their existing records, for the plan.
     pub(crate) notes: Vec<String>,
 }

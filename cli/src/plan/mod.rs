@@ -11,6 +11,7 @@
 
 mod admission;
 mod binaries;
+mod certificates;
 pub(crate) mod client_addresses;
 pub mod client_effects;
 pub(crate) mod declarations;
@@ -100,6 +101,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.rescue()?;
 
     planner.check_tls_ports()?;
+    planner.check_automatic_certificates()?;
     planner.apply_settings()?;
     planner.roll_server_config()?;
 

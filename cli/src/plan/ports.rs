@@ -35,10 +35,13 @@ impl Planner<'_> {
             return;
         }
 
-        if spec.has_tls_ports() && spec.clients.certificate.is_none() {
+        let mut entries = spec.ports.values();
+        let uses_client_certificate =
+            entries.any(|entry| entry.tls_port.is_some() && entry.certificate.is_none());
+        if uses_client_certificate && spec.clients.certificate.is_none() {
             self.note(
                 "the TLS ports get certificates from the forest's own CA, which public services do not trust; \
-                 set clients.certificate for those",
+                 for those, give the port `certificate: auto`",
             );
         }
         if spec.provider == Some(MachineProviderKind::Local) {
@@ -65,7 +68,7 @@ impl Planner<'_> {
         }
     }
 
-    fn targets_nimsforest(&self) -> bool {
+    pub(super) fn targets_nimsforest(&self) -> bool {
         self.observed.engine_kind().or(self.target.document.spec.engine.kind) == Some(EngineKind::Nimsforest)
     }
 }

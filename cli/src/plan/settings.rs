@@ -1,6 +1,6 @@
 //! Plans a change to the users and to the settings that need no new machine, binary or server option.
 
-use forest_basics::binary::EngineKind;
+use forest_basics::binary::{EngineKind, Sha256};
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::keys::ca::SuppliedCertificate;
@@ -16,7 +16,7 @@ use crate::error::CliError;
 use crate::observe::state::{ObservedForest, awaits_restart};
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::{Operation, Planner, SettingsChange, Target, limits};
-use crate::ui::format_node_list;
+use crate::ui::{format_node_list, pluralize};
 
 /// The keys of a spec that a plan shows as changes to the forest or its nodes.
 const NODE_KEYS: [&str; 6] =
@@ -91,6 +91,7 @@ impl Planner<'_> {
         }
         self.describe_users();
         self.describe_ports();
+        self.describe_acme_terms();
 
         let changes_accounts =
             !self.target.is_planting() && before.account_options() != after.account_options();
@@ -119,6 +120,7 @@ impl Planner<'_> {
         let changes_ports = before.clients != after.clients
             || before.monitoring_from != after.monitoring_from
             || before.ports != after.ports
+            || before.acme != after.acme
             || self.observed.document.tls_ports_digest() != self.target.document.tls_ports_digest();
         let mut settings =
             SettingsChange { revoked_user, changes_ports, changes_local_users, changes_accounts };
@@ -320,6 +322,12 @@ fn require_same_engine(spec: &ForestSpec, engine: Option<EngineKind>) -> Result<
     Err(CliError::new(Reason::NotSupported, message).with_next("plant a new forest"))
 }
 
+/// Returns the number of certificates in `pem`, and a digest that shows a change of them.
+fn summarize_certificates(pem: &str) -> String {
+    let count = pluralize(pem.matches("-----BEGIN").count(), "certificate");
+    format!("{count} (digest {})", Sha256::digest(pem).hex_prefix(8))
+}
+
 pub(super) fn describe_difference(
     SpecDifference { key, kind, before, after }: &SpecDifference,
 ) -> PlannedChange {
@@ -328,12 +336,17 @@ pub(super) fn describe_difference(
         "notify.url" | "notify.heartbeat_url" => "(none)",
         "backup.to" => "(the share)",
         "clients.local_users" => "(every user)",
+        "acme.directory" => "(Let's Encrypt)",
+        "acme.roots" => "(only the system's)",
         _ => "(default)",
     };
 
     let text = |value: Option<&Value>| match value.and_then(Value::as_str).and_then(NotifySpec::origin_of) {
         // The path of a webhook is its password.
         Some(origin) if key.starts_with("notify.") => format!("{origin}/…"),
+        _ if key == "acme.roots" => {
+            value.and_then(Value::as_str).map_or_else(|| unset.to_owned(), summarize_certificates)
+        }
         _ => value.map_or_else(|| unset.to_owned(), format_value),
     };
 

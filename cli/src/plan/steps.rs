@@ -15,10 +15,13 @@ pub(crate) enum ExecutionStep<'a> {
     StageBinaries,
     /// Adds these keys to the provider's project, without which a command that resumes the plan would not trust them.
     UploadSshKeys(&'a [AuthorizedKey]),
+    /// Opens port 80 at the provider and publishes new host names, because the nodes order their certificates as soon as
+    /// they have the plan's document.
+    PrepareValidation,
     /// Signs the plan's document with the operation record.
     SignTarget,
     Run(&'a Operation),
-    /// Restores the DNS records of nodes that stay after all. A cancelled removal has no operation of its own.
+    /// Restores the DNS records of nodes that stay after all, or that have recovered. Neither has an operation of its own.
     PublishAddresses,
     AwaitNimsforest,
     /// Waits until the ports that a restore has closed are open.
@@ -66,8 +69,12 @@ impl Plan {
         let may_interrupt_nimsforest = self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
             && (starts_nimsforest || has(&|operation| matches!(operation, Operation::Roll(_))));
 
+        // With automatic certificates, the start of a repair withdraws the nodes that are down.
+        let restores_records =
+            self.summary.has_any(&[ChangeAction::Cancel]) || is_repair && self.document.spec.uses_acme();
+
         let final_steps = [
-            (self.summary.has_any(&[ChangeAction::Cancel]), ExecutionStep::PublishAddresses),
+            (restores_records, ExecutionStep::PublishAddresses),
             (starts_nimsforest, ExecutionStep::AwaitNimsforest),
             (has_lifted_limits, ExecutionStep::EnforceAccountLimits),
             (restores || opens_ports, ExecutionStep::AwaitClientsServed),
@@ -85,6 +92,9 @@ impl Plan {
         );
         let mut steps: Vec<_> = self.operations.iter().map(ExecutionStep::Run).collect();
         steps.insert(usize::from(moves_share_first), ExecutionStep::SignTarget);
+        if self.requests_certificates(current) && current.admitted_nodes().next().is_some() {
+            steps.insert(usize::from(moves_share_first), ExecutionStep::PrepareValidation);
+        }
         for operation in &self.operations {
             if let Operation::Task(Task::UpdateSshKeys(update)) = operation {
                 steps.insert(0, ExecutionStep::UploadSshKeys(&update.added));

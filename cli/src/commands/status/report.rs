@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
+use crate::clients::https_urls::HttpsUrls;
 use crate::machines::discovery::OrphanedResource;
 use crate::observe::share::ShareAudit;
 use crate::transport::probe::{NodeProbeResult, client_urls};
@@ -29,6 +30,7 @@ pub struct StatusReport {
     /// The client URLs of the engines that are reachable from this machine.
     #[schemars(inner(pattern("^nats://")))]
     pub client_urls: Vec<String>,
+    pub https_urls: HttpsUrls,
     pub nodes: Vec<StatusCommandNodeEntry>,
     /// Leftover servers or directories that belong to no node.
     pub orphans: Vec<OrphanedResource>,
@@ -102,6 +104,10 @@ impl StatusReport {
             stopped: false,
             provider: state.provider.map_or("unknown", |provider| provider.as_str()).to_owned(),
             client_urls: client_urls(probes),
+            https_urls: state
+                .document
+                .map(|document| HttpsUrls::of(&document.spec, probes))
+                .unwrap_or_default(),
             nodes: state.nodes.iter().map(entry).collect(),
             orphans: Vec::new(),
             share: ShareAudit::default(),

@@ -2,19 +2,26 @@
 //!
 //! Each record that morpheus creates has a comment that names the forest's instance. It changes no other record.
 
+mod selection;
+
 use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_core::signed_document::MemberState;
+use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_hetzner::dns::{DnsChange, DnsRecord, DnsRecordSet, DnsZone};
+use forest_hetzner::types::CloudServer;
 use forest_hetzner::{HetznerApiError, HetznerClient};
+use jiff::Timestamp;
 
+use self::selection::{DnsCandidate, NodeService, PublicationRule, allowed_addresses, required_addresses};
 use super::context::HetznerProvider;
+use super::hosts::probe_target;
 use crate::error::CliError;
 use crate::machines::ManagedHostnames;
 use crate::record::ForestRecord;
+use crate::transport::probe::liveness;
 
 /// The TTL of a new record set. It is the lowest that Hetzner allows, because each removal of a node waits this long.
 const TTL_SECONDS: u64 = 60;
@@ -28,10 +35,8 @@ const ADDRESS_TYPES: [&str; 2] = ["A", "AAAA"];
 struct DesiredRecords {
     comment: String,
     hostnames: Vec<String>,
-    /// The addresses that each name must have.
-    published: Vec<IpAddr>,
-    /// The addresses that a name may keep. A leaving node keeps its records until its turn.
-    allowed: Vec<IpAddr>,
+    rule: PublicationRule,
+    nodes: Vec<DnsCandidate>,
 }
 
 /// Returns the name of `hostname` within `zone`, unless it is outside, an alias, or delegated to other name servers.
@@ -50,6 +55,11 @@ fn name_in_zone<'a>(hostname: &'a str, zone: &str, sets: &[DnsRecordSet]) -> Opt
 
 fn address_sets<'a>(sets: &'a [DnsRecordSet], name: &'a str) -> impl Iterator<Item = &'a DnsRecordSet> {
     sets.iter().filter(move |set| set.name == name && ADDRESS_TYPES.contains(&set.kind.as_str()))
+}
+
+fn listed_addresses(sets: &[DnsRecordSet], name: &str) -> Vec<IpAddr> {
+    let records = address_sets(sets, name).flat_map(|set| &set.records);
+    records.filter_map(|record| record.value.parse().ok()).collect()
 }
 
 impl DesiredRecords {
@@ -71,11 +81,9 @@ impl DesiredRecords {
         let mut changes = Vec::new();
         for (name, kind) in names.iter().flat_map(|name| ADDRESS_TYPES.map(|kind| (*name, kind))) {
             let existing = address_sets(sets, name).find(|set| set.kind == kind);
-            let is_listed = |ip: IpAddr| {
-                existing.iter().flat_map(|set| &set.records).any(|record| record.value.parse() == Ok(ip))
-            };
-            let missing =
-                self.published.iter().filter(|ip| ip.is_ipv4() == (kind == "A") && !is_listed(**ip));
+            let listed = listed_addresses(sets, name);
+            let required = required_addresses(self.rule, &self.nodes, &listed);
+            let missing = required.iter().filter(|ip| ip.is_ipv4() == (kind == "A") && !listed.contains(ip));
             changes.push(DnsChange::Add(DnsRecordSet {
                 name: name.to_owned(),
                 kind: kind.to_owned(),
@@ -86,8 +94,9 @@ impl DesiredRecords {
             }));
         }
 
+        let allowed = allowed_addresses(&self.nodes);
         for set in sets {
-            let is_allowed = |ip| names.contains(&set.name.as_str()) && self.allowed.contains(&ip);
+            let is_allowed = |ip| names.contains(&set.name.as_str()) && allowed.contains(&ip);
             let mut stale = DnsRecordSet { ttl: None, ..set.clone() };
             stale.records.retain(|record| {
                 record.comment == self.comment && !record.value.parse().is_ok_and(is_allowed)
@@ -165,6 +174,7 @@ impl HetznerProvider {
             for hostname in hostnames {
                 let Some(name) = name_in_zone(hostname, &zone.name, &sets) else { continue };
                 managed.names.push(hostname.clone());
+                managed.addresses.insert(hostname.clone(), listed_addresses(&sets, name));
 
                 for set in address_sets(&sets, name) {
                     let foreign = set.records.iter().filter(|record| record.comment != comment);
@@ -195,20 +205,75 @@ impl HetznerProvider {
         withdrawn: &[NodeId],
     ) -> Result<Duration, CliError> {
         let document = self.registry_client.read_signed(&record.id)?;
+        let rule =
+            if document.spec.uses_acme() { PublicationRule::Certified } else { PublicationRule::Active };
         let mut desired = DesiredRecords {
             hostnames: document.spec.clients.hostnames.clone(),
+            rule,
             ..DesiredRecords::none(record)
         };
-        let servers =
-            if desired.hostnames.is_empty() { Vec::new() } else { self.list_servers(record).await? };
-        for node in document.admitted_nodes().filter(|node| !withdrawn.contains(node)) {
-            let Some(server) = servers.iter().find(|server| server.name == node.as_str()) else { continue };
-            desired.allowed.extend(server.addresses());
-            if document.membership.state_of(node) == Some(MemberState::Active) {
-                desired.published.extend(server.addresses());
-            }
+        if !desired.hostnames.is_empty() {
+            desired.nodes = self.find_dns_candidates(record, &document, rule, withdrawn).await?;
         }
         desired.apply(self.api()?).await
+    }
+
+    /// Publishes the host names of `target`, which has automatic certificates, beside those of the signed document.
+    pub(super) async fn publish_planned_hostnames(
+        &self,
+        record: &ForestRecord,
+        target: &ForestDocument,
+    ) -> Result<(), CliError> {
+        let mut hostnames = target.spec.clients.hostnames.clone();
+        if hostnames.is_empty() {
+            return Ok(());
+        }
+
+        let document = self.registry_client.read_signed(&record.id)?;
+        hostnames.retain(|name| !document.spec.clients.hostnames.contains(name));
+        hostnames.extend_from_slice(&document.spec.clients.hostnames);
+
+        let rule = PublicationRule::Certified;
+        let nodes = self.find_dns_candidates(record, &document, rule, &[]).await?;
+        let desired = DesiredRecords { hostnames, rule, nodes, ..DesiredRecords::none(record) };
+        desired.apply(self.api()?).await.map(drop)
+    }
+
+    /// Returns the members of `document` that have a server and are not `withdrawn`. It probes them if `rule` needs that.
+    async fn find_dns_candidates(
+        &self,
+        record: &ForestRecord,
+        document: &ForestDocument,
+        rule: PublicationRule,
+        withdrawn: &[NodeId],
+    ) -> Result<Vec<DnsCandidate>, CliError> {
+        let servers = self.list_servers(record).await?;
+        let mut members: Vec<(&NodeId, MemberState, &CloudServer)> = Vec::new();
+        for node in document.admitted_nodes().filter(|node| !withdrawn.contains(node)) {
+            let Some(server) = servers.iter().find(|server| server.name == node.as_str()) else { continue };
+            let Some(state) = document.membership.state_of(node) else { continue };
+            members.push((node, state, server));
+        }
+
+        let mut probes = Vec::new();
+        if rule == PublicationRule::Certified {
+            // A request to a server that is booting would only time out.
+            let joined = members.iter().filter(|(_, state, _)| *state != MemberState::Joining);
+            let targets: Vec<_> = joined.filter_map(|(_, _, server)| probe_target(server)).collect();
+            probes = self.http.probe_all(&targets).await;
+        }
+
+        let mut candidates = Vec::new();
+        for (node, state, server) in members {
+            let service = match probes.iter().find(|probe| probe.target.node == *node) {
+                Some(probe) => {
+                    NodeService::of(state, liveness(node, &probes), probe.report(), Timestamp::now())
+                }
+                None => NodeService::Unknown,
+            };
+            candidates.push(DnsCandidate { addresses: server.addresses(), state, service });
+        }
+        Ok(candidates)
     }
 
     /// Deletes all records of the forest. It needs no signed document.
@@ -240,11 +305,19 @@ mod tests {
     fn own_records_are_added_and_then_removed_and_foreign_ones_stay() {
         let addresses =
             ["192.0.2.1", "2001:db8::1", "2001:db8::2", "2001:db8::3"].map(|ip| ip.parse().unwrap());
+        let node = |addresses: &[IpAddr], state| DnsCandidate {
+            addresses: addresses.to_vec(),
+            state,
+            service: NodeService::Unknown,
+        };
         let desired = DesiredRecords {
             comment: "own".to_owned(),
             hostnames: vec!["nats.example.org".to_owned()],
-            published: addresses[..3].to_vec(),
-            allowed: addresses.to_vec(),
+            rule: PublicationRule::Active,
+            nodes: vec![
+                node(&addresses[..3], MemberState::Active),
+                node(&addresses[3..], MemberState::Leaving),
+            ],
         };
         let sets = [
             set(

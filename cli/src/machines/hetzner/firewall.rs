@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{ANY_NETWORK, ClientProtocol, PortSpec};
+use forest_core::spec::{ACME_CHALLENGE_PORT, ANY_NETWORK, ClientProtocol, PortSpec};
 use forest_hetzner::types::{CloudServer, FirewallRule};
 use ipnet::IpNet;
 
@@ -164,11 +164,33 @@ impl HetznerProvider {
     /// Updates the rules of the forest's firewall to its current policy and servers. It checks again after each update,
     /// which may have overwritten the newer rules of a concurrent command.
     pub(super) async fn update_firewall(&self, record: &ForestRecord) -> Result<(), CliError> {
+        self.update_firewall_with(record, None).await
+    }
+
+    /// Like [`Self::update_firewall`], but also opens the port on which a CA validates the nodes.
+    pub(super) async fn open_challenge_port(&self, record: &ForestRecord) -> Result<(), CliError> {
+        let from = vec![ANY_NETWORK.to_owned()];
+        let port = PortSpec { port: ACME_CHALLENGE_PORT, tls_port: None, certificate: None, from };
+        self.update_firewall_with(record, Some(&port)).await
+    }
+
+    async fn update_firewall_with(
+        &self,
+        record: &ForestRecord,
+        extra_port: Option<&PortSpec>,
+    ) -> Result<(), CliError> {
         let api = self.api()?;
         let forest_labels = record.forest_labels();
         for _ in 0..MAX_UPDATE_ATTEMPTS {
             let inventory = CloudInventory::fetch(api, &forest_labels).await?.owned_by(&forest_labels);
-            let policy = CloudFirewallPolicy::read(&self.registry_client, record)?;
+            let mut policy = CloudFirewallPolicy::read(&self.registry_client, record)?;
+            // An application that still has the port keeps its sources, until the signed document removes it.
+            if let Some(extra) = extra_port
+                && policy.application_ports.iter().all(|entry| entry.public_port() != extra.port)
+            {
+                policy.application_ports.push(extra.clone());
+            }
+
             let outdated = inventory
                 .firewalls
                 .iter()

@@ -166,6 +166,15 @@ impl Machines for HetznerProvider {
         self.update_dns(record, withdrawn).await
     }
 
+    async fn prepare_validation(
+        &self,
+        record: &ForestRecord,
+        target: &ForestDocument,
+    ) -> Result<(), CliError> {
+        self.open_challenge_port(record).await?;
+        self.publish_planned_hostnames(record, target).await
+    }
+
     /// The records go first, because Hetzner gives the server's addresses to other customers.
     async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
         let dns_result = self.update_dns(record, std::slice::from_ref(node)).await;

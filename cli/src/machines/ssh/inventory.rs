@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use forest_basics::address::NodeAddress;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::diagnosis::node_hosts::SSH_INVENTORY_SECTION;
@@ -91,6 +92,17 @@ pub(crate) fn signed_addresses(document: &ForestDocument, node: &NodeId) -> Vec<
     machine.peer_address.ip().map_or(machine.addresses, |address| vec![address])
 }
 
+/// Returns the ssh destination of the machine of `node`, if the inventory of `document` lists no public address for it.
+pub(crate) fn destination_without_public_address(document: &ForestDocument, node: &NodeId) -> Option<String> {
+    let mut inventory: SshMachineInventory = deployment::section(document).unwrap_or_default();
+    let machine = inventory.machines.remove(node)?;
+    let is_public = |ip: &IpAddr| NodeAddress::try_from(*ip).is_ok_and(|address| address.class().is_public());
+    if machine.addresses.iter().any(is_public) {
+        return None;
+    }
+    Some(machine.destination)
+}
+
 /// Returns one line for each machine in the inventory of `document`, with where a login leads and which keys it accepts.
 pub(crate) fn describe_signed_machines(document: &ForestDocument) -> Vec<String> {
     let inventory: SshMachineInventory = deployment::section(document).unwrap_or_default();
@@ -146,10 +158,28 @@ mod tests {
     use forest_basics::testing::{parse_losslessly, read_sample};
 
     use super::*;
+    use crate::plan::tests::model::{ModelForest, node};
 
     #[test]
     fn sample_inventory_locates_the_store_of_its_machine() {
         let inventory: SshMachineInventory = parse_losslessly(&read_sample("0.1/share/ssh-inventory.json"));
         assert_eq!(inventory.machines.values().next().unwrap().data_dir(), Path::new("/data"));
+    }
+
+    #[test]
+    fn one_public_address_among_private_ones_is_enough() {
+        let machine = |addresses: &[&str]| SshMachine {
+            destination: "root@host".to_owned(),
+            addresses: addresses.iter().map(|ip| ip.parse().unwrap()).collect(),
+            ..SshMachine::default()
+        };
+        let machines =
+            [(node(1), machine(&["10.0.0.1", "fd00::1"])), (node(2), machine(&["10.0.0.2", "192.0.2.2"]))];
+        let mut document = ModelForest::of(2).document;
+        deployment::set(&mut document, &SshMachineInventory { machines: machines.into() });
+
+        let refused = [1, 2].map(|number| destination_without_public_address(&document, &node(number)));
+
+        assert_eq!(refused, [Some("root@host".to_owned()), None]);
     }
 }

@@ -41,7 +41,9 @@ use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeHttpClient;
 
 pub(super) use self::inventory::nodes_in_inventory;
-pub(crate) use self::inventory::{describe_signed_machines, signed_addresses, signed_destinations};
+pub(crate) use self::inventory::{
+    describe_signed_machines, destination_without_public_address, signed_addresses, signed_destinations,
+};
 pub(super) use self::provider::unreachable_hint;
 
 /// The way in which nodes access the registry.

@@ -1,6 +1,7 @@
 //! Tests of the planner, against a model of a forest.
 
 mod admission;
+mod certificates;
 pub(crate) mod model;
 pub(crate) mod repairs;
 mod specs;

@@ -4,8 +4,9 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::HealthStatus::{self, Fail, Warn};
 use forest_basics::reason::Reason;
 use forest_core::health::HealthCheckName::{self, EngineProcess, NatsJetstream, NatsServer};
-use forest_core::health::HealthReport;
+use forest_core::health::{AcmeCertificateReport, AcmeFailure, AcmeReport, HealthReport};
 use forest_core::nats::monitor::Varz;
+use jiff::Timestamp;
 use serde_json::json;
 
 use super::{FetchedAgentHealthReport, NodeProbeAddress, NodeProbeError, NodeProbeResult};
@@ -38,6 +39,33 @@ pub(crate) fn healthy_probe(n: u8) -> NodeProbeResult {
         health: Ok(FetchedAgentHealthReport { report, body }),
         varz: Ok(Varz::default()),
     }
+}
+
+/// Returns the report of an automatic certificate for `identifiers` that never expires.
+pub(crate) fn acme_report(identifiers: &[&str]) -> AcmeReport {
+    let certificate = AcmeCertificateReport {
+        matches_settings: true,
+        not_before: Timestamp::UNIX_EPOCH,
+        not_after: Timestamp::MAX,
+    };
+    AcmeReport {
+        settings_digest: String::new(),
+        identifiers: identifiers.iter().map(|identifier| (*identifier).to_owned()).collect(),
+        certificate: Some(certificate),
+        failure: None,
+        next_attempt_at: Timestamp::MAX,
+    }
+}
+
+/// Returns the report of a node whose first order has failed at `time`, and is never repeated.
+pub(crate) fn failed_acme_report(reason: Reason, time: Timestamp) -> AcmeReport {
+    let failure = AcmeFailure {
+        reason: reason.into(),
+        message: "the CA says no".to_owned(),
+        since: time,
+        last_at: time,
+    };
+    AcmeReport { certificate: None, failure: Some(failure), ..acme_report(&[]) }
 }
 
 pub(crate) fn report_mut(probe: &mut NodeProbeResult) -> &mut HealthReport {

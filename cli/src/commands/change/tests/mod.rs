@@ -1,5 +1,6 @@
 //! Tests of whole commands, against a simulated forest.
 
+mod certificates;
 mod deaths;
 mod interruptions;
 mod logins;

@@ -6,8 +6,8 @@ use forest_basics::binary::{EngineKind, Sha256};
 use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{
-    GateState, HealthCheckName, HealthReport, IngressServerReport, JetStreamUsageReport, NimsforestRole,
-    NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
+    AcmeReport, GateState, HealthCheckName, HealthReport, IngressServerReport, JetStreamUsageReport,
+    NimsforestRole, NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
 };
 use forest_core::keys::NodeKey;
 use forest_core::output::SelfReportOutput;
@@ -29,6 +29,7 @@ use crate::error::CliError;
 use crate::observe::readiness::tests::passing_report;
 use crate::plan::tests::model::{Power, node};
 use crate::record::node_number;
+use crate::transport::probe::samples::acme_report;
 
 /// A node whose engine has this content fails its gate.
 pub(crate) const HARMFUL_ENGINE: &str = "harmful";
@@ -139,7 +140,10 @@ impl SimulatedForest {
             ingress: (!clients.users.is_empty())
                 .then(|| IngressServerReport { port: 4443, users_digest: clients.digest() }),
             tls_ports_digest: document.tls_ports_digest(),
-            acme: None,
+            acme: document.acme_settings_digest().map(|settings_digest| AcmeReport {
+                settings_digest,
+                ..self.acme.clone().unwrap_or_else(|| acme_report(&[]))
+            }),
             jetstream: Some(JetStreamUsageReport::default()),
             ..PASSING.clone()
         };

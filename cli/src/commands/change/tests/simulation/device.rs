@@ -104,6 +104,18 @@ impl Device {
         })
     }
 
+    /// Like [`Self::change`], and then verifies the automatic certificates as `morpheus apply` does.
+    pub(crate) fn apply(&self, forest: &SimulatedForest, edit: &dyn TargetEdit) -> CommandRun {
+        self.run(forest, async |provider, cx| {
+            let mut change = Change::open_or_create(&provider, &FOREST, cx, self.options.clone()).await?;
+            edit(&mut change.target, &change.observed)?;
+            let plan = change.plan().await?;
+            let mut report = change.execute(&plan, change.review(&plan)).await?;
+            change.verify_certificates(&plan, &mut report).await;
+            Ok(report.into_result())
+        })
+    }
+
     /// Applies a file that lists the ssh keys of `owners`.
     pub(crate) fn apply_ssh_keys(&self, forest: &SimulatedForest, owners: &[&str]) -> CommandRun {
         let keys: Vec<_> = owners.iter().copied().map(ssh_key_of).collect();

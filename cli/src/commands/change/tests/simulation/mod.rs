@@ -21,7 +21,7 @@ use std::sync::{Arc, LazyLock};
 use forest_basics::binary::{EngineKind, Sha256};
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::testing::read_sample;
-use forest_core::health::GateState;
+use forest_core::health::{AcmeReport, GateState};
 use forest_core::keys::OperatorKey;
 use forest_core::signed_document::{DocumentSummary, ForestDocument, MemberState, TrustedDocument};
 use forest_core::spec::AuthorizedKey;
@@ -80,6 +80,8 @@ pub(crate) struct SimulatedForest {
     pub(super) cut_off: Vec<NodeId>,
     /// Whether the nodes fail to plan a restore again when they are asked to run it.
     pub(super) refuses_restores: bool,
+    /// Every node's report on its automatic certificate. By default it has one.
+    pub(super) acme: Option<AcmeReport>,
     /// The number of machines at which the provider refuses further ones.
     pub(super) server_limit: Option<usize>,
     /// The ssh keys of the provider's project.

@@ -1,0 +1,73 @@
+//! The diagnosis of certificates that are missing or have expired.
+
+use forest_basics::reason::HealthStatus::{Fail, Warn};
+use forest_core::health::HealthCheckName::PeersReachable;
+use jiff::SignedDuration;
+
+use super::tests::state;
+use super::*;
+use crate::transport::probe::samples::{
+    NOW, acme_report, failed_acme_report, healthy_probe, kill_node, report_mut, set_check,
+};
+
+/// Makes a node report that `cause` has kept it from its certificate since `NOW`.
+fn fail_order(probe: &mut NodeProbeResult, cause: Reason) {
+    set_check(probe, PeersReachable, Warn, Reason::AcmeCertificateMissing);
+    report_mut(probe).checks[PeersReachable].remedy = Some(cause.remedy().to_owned());
+    report_mut(probe).acme = Some(failed_acme_report(cause, NOW.parse().unwrap()));
+}
+
+#[test]
+fn expired_certificate_is_a_failure_although_its_check_only_warns() {
+    for reason in [Reason::AcmeCertificateExpired, Reason::SuppliedCertificateExpired] {
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        set_check(&mut probes[1], PeersReachable, Warn, reason);
+
+        let diagnosis = diagnose(&state(&probes));
+
+        assert_ne!(diagnosis.status, HealthStatus::Pass);
+        let [problem] = &diagnosis.problems[..] else { panic!("{diagnosis:#?}") };
+        assert_eq!((problem.status, problem.reason.known()), (Fail, Some(reason)));
+        assert!(!problem.remedy.next.contains("doctor"), "{problem:?}");
+    }
+}
+
+#[test]
+fn dead_peer_does_not_hide_an_expired_certificate() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    let mut acme = acme_report(&[]);
+    acme.certificate.as_mut().unwrap().not_after = NOW.parse().unwrap();
+    report_mut(&mut probes[0]).acme = Some(acme);
+    kill_node(&mut probes, 2);
+
+    let problems = diagnose(&state(&probes)).problems;
+
+    let reasons: Vec<_> = problems.iter().filter_map(|problem| problem.reason.known()).collect();
+    assert_eq!(reasons, [Reason::AgentUnreachable, Reason::AcmeCertificateExpired]);
+}
+
+#[test]
+fn nodes_without_certificates_are_grouped_by_their_cause() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    fail_order(&mut probes[0], Reason::AcmeValidationFailed);
+    fail_order(&mut probes[1], Reason::AcmePortUnavailable);
+    fail_order(&mut probes[2], Reason::AcmeValidationFailed);
+
+    let problems = diagnose(&state(&probes)).problems;
+
+    let groups: Vec<_> = problems.iter().map(|problem| (problem.status, problem.nodes.len())).collect();
+    assert_eq!(groups, [(Warn, 2), (Warn, 1)]);
+    assert_eq!(problems[1].remedy.next, Reason::AcmePortUnavailable.remedy());
+}
+
+#[test]
+fn missing_certificate_is_expected_only_during_the_first_minutes() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    fail_order(&mut probes[0], Reason::AcmeNameUnresolved);
+    let state = state(&probes);
+
+    let problem = diagnose(&state).problems.remove(0);
+
+    assert!(problem.awaits_first_certificate(state.now));
+    assert!(!problem.awaits_first_certificate(state.now + SignedDuration::from_hours(1)));
+}

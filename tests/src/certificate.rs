@@ -12,6 +12,8 @@ pub const CERTIFICATE_KEYS: &str =
 
 /// The name of the file with the certificate that an [`ExternalCa`] has issued last.
 pub const CERTIFICATE_FILE: &str = "own.pem";
+/// The name of the file with that certificate's key.
+pub const KEY_FILE: &str = "own.key";
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -66,7 +68,7 @@ impl ExternalCa {
         let certificate = params.signed_by(&key, &self.issuer).expect("failed to sign the certificate");
         fs::write(self.dir.join(CERTIFICATE_FILE), certificate.pem())
             .expect("failed to write the certificate");
-        fs::write(self.dir.join("own.key"), key.serialize_pem()).expect("failed to write the key");
+        fs::write(self.dir.join(KEY_FILE), key.serialize_pem()).expect("failed to write the key");
     }
 }
 

@@ -28,6 +28,7 @@ pub mod nats;
 pub mod netns;
 pub mod nimsforest;
 pub mod node;
+pub mod pebble;
 pub mod permissions;
 pub mod plain_snapshot;
 pub mod ports;

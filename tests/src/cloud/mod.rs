@@ -283,9 +283,15 @@ impl SimulatedCloud {
     pub fn add_outside_host(&self) -> usize {
         let host = self.network().add_host().expect("failed to add a simulated host");
         self.network()
-            .add_address(host, host_address(u16::MAX, host), PREFIX_LEN)
+            .add_address(host, Self::outside_address(host), PREFIX_LEN)
             .expect("failed to add an address");
         host
+    }
+
+    /// Returns the public address of a `host` from [`Self::add_outside_host`].
+    #[must_use]
+    pub fn outside_address(host: usize) -> Ipv6Addr {
+        host_address(u16::MAX, host)
     }
 
     /// Returns the host index and the public address of each server, in the order of their creation.
@@ -447,7 +453,7 @@ fn api_hooks(servers: &Arc<SimulatedCloudMachinePool>) -> FakeHetznerCallbacks {
 }
 
 /// Returns the `resolv.conf` of the simulated hosts.
-fn resolv_conf() -> String {
+pub(crate) fn resolv_conf() -> String {
     format!("nameserver {}\n", host_address(0, STORAGE_BOX_HOST))
 }
 

@@ -18,6 +18,7 @@ const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "openssh-client",
     "openssh-server",
     "openssl",
+    "pebble",
     "python3",
     "sudo",
     "systemd",

@@ -16,6 +16,13 @@ impl FakeHetznerProject {
         id
     }
 
+    /// Adds a zone whose records come from another name server, so that the API cannot change them, and returns its id.
+    pub fn add_secondary_zone(&mut self, name: &str) -> u64 {
+        let id = self.add_zone(name);
+        self.update("zones", id, json!({"mode": "secondary"}));
+        id
+    }
+
     /// Adds a record set with one record, as an operator would in the console.
     pub fn add_record_set(&mut self, zone: u64, name: &str, kind: &str, value: &str) {
         let key = self.allocate_id();

@@ -5,6 +5,7 @@
 //! both, except for injected faults. A publisher records which payments were acknowledged, the tasks in SOIL show which
 //! were processed, and the event log shows whether two instances ever ran at the same time.
 
+mod connection;
 mod failover;
 mod feed;
 mod record;
@@ -21,6 +22,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+pub use connection::WebhookConnection;
 pub use failover::{SilentHostFailoverForest, SilentHostFailoverOutcome};
 pub use feed::{
     NimsforestLoadPublisher, NimsforestTestPublisherStats, PAYMENT_SUBJECT, PaymentPublisherOptions,
@@ -28,7 +30,7 @@ pub use feed::{
 };
 pub use record::{NimsforestEventLog, RecordedNimsforestProcessLifetime};
 pub use tasks::{HumusTaskCounter, payments_in_flight, payments_in_soil};
-pub use webhooks::{WebhookLoadSender, WebhookLoadStats, WebhookTransport};
+pub use webhooks::{WebhookLoadSender, WebhookLoadStats, WebhookTransport, tls_config_trusting};
 
 use crate::client::BlockingJetStreamTestClient;
 use crate::fake_nimsforest::real_program::EXEC_REAL_ARG;

@@ -4,12 +4,14 @@
 use std::fs;
 use std::path::Path;
 
+use ring::hmac;
 use serde_json::json;
 
 use super::feed::CUSTOMER_PREFIX;
+use crate::pebble::PebbleServer;
 
 /// The key with which payments are signed.
-pub(super) const SECRET: &str = "webhook-signing-key";
+const SECRET: &str = "webhook-signing-key";
 
 const FOREST_YAML: &str = r#"sources:
   shop: { type: http_webhook, path: /shop, publishes: river.shop, secret: "${SHOP_SECRET}" }
@@ -27,6 +29,12 @@ songbirds:
 /// addresses, so only the firewalls keep its plain port closed.
 pub const VARIABLES: [(&str, &str); 2] = [("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081"), ("SHOP_SECRET", SECRET)];
 
+/// The part of a spec that deploys the files in the directory `shop`.
+pub const ENGINE_KEYS: &str =
+    "engine: { kind: nimsforest, files: [shop/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }";
+
+/// The DNS zone of [`HOSTNAME`].
+pub const ZONE: &str = "example.org";
 /// The name for which the HTTPS port has a certificate.
 pub const HOSTNAME: &str = "hooks.example.org";
 
@@ -56,6 +64,12 @@ impl Webhook {
         let message = json!({"message_id": 1, "chat": {"id": chat_id, "type": "private"}, "text": text});
         Self { path: "/telegram", body: json!({"update_id": chat_id, "message": message}).to_string() }
     }
+
+    /// Returns the value of the header `X-Signature-256`.
+    pub(super) fn signature(&self) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
+        format!("sha256={}", const_hex::encode(hmac::sign(&key, self.body.as_bytes())))
+    }
 }
 
 /// Writes `forest.yaml` and the files that it names to `dir`.
@@ -77,7 +91,18 @@ pub fn spec_keys() -> String {
     let certificate = crate::certificate::CERTIFICATE_KEYS;
     format!(
         "ports: {{ webhooks: {{ port: 8081, tls_port: 443, from: [any] }} }}\n\
-         engine: {{ kind: nimsforest, files: [shop/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }}\n\
+         {ENGINE_KEYS}\n\
          clients: {{ hostnames: [{HOSTNAME}], {certificate} }}"
+    )
+}
+
+/// Returns the keys of a spec that open port 443 with certificates from `pebble`.
+#[must_use]
+pub fn automatic_https_keys(pebble: &PebbleServer) -> String {
+    format!(
+        "ports: {{ webhooks: {{ port: 8081, tls_port: 443, from: [any], certificate: auto }} }}\n\
+         clients: {{ hostnames: [{HOSTNAME}] }}\n\
+         {}",
+        pebble.spec_section()
     )
 }

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
-use ring::hmac;
-use rustls::ClientConfig;
+use rustls::client::Resumption;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -22,8 +22,8 @@ use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::wait::wait_for_value;
 
 const HTTP_PORT: u16 = 8081;
-const HTTPS_PORT: u16 = 443;
-const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const HTTPS_PORT: u16 = 443;
+pub(super) const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for which [`WebhookLoadSender::wait_for_more`] lets webhooks succeed.
 const STEADY_SECONDS: u32 = 3;
 
@@ -32,8 +32,27 @@ const STEADY_SECONDS: u32 = 3;
 pub enum WebhookTransport {
     /// Plain HTTP on port 8081.
     Http,
-    /// HTTPS on port 443.
+    /// HTTPS on port 443, with the application's name in the URL.
     Https(Box<ClientConfig>),
+    /// HTTPS on port 443, with the node's address in the URL.
+    HttpsByAddress(Box<ClientConfig>),
+}
+
+/// Returns the TLS configuration of a client that trusts only `root`, which is PEM text.
+///
+/// # Panics
+/// Panics if that is no valid certificate.
+#[must_use]
+pub fn tls_config_trusting(root: &str) -> ClientConfig {
+    let root = CertificateDer::from_pem_slice(root.as_bytes()).expect("the root is not PEM");
+    let mut roots = RootCertStore::empty();
+    roots.add(root).expect("the root is invalid");
+
+    http::install_crypto_provider();
+    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    // A resumed session would skip the verification of the node's current certificate.
+    config.resumption = Resumption::disabled();
+    config
 }
 
 impl WebhookTransport {
@@ -59,17 +78,20 @@ impl WebhookTransport {
         let builder = http::client_builder(ProxyPolicy::Direct, TrustRoots::Empty).timeout(WEBHOOK_TIMEOUT);
         let (builder, scheme, port) = match self {
             Self::Http => (builder, "http", HTTP_PORT),
-            Self::Https(tls) => {
+            Self::Https(tls) | Self::HttpsByAddress(tls) => {
                 (builder.tls_backend_preconfigured(ClientConfig::clone(tls)), "https", HTTPS_PORT)
             }
         };
-        let client = builder.resolve(shop::HOSTNAME, SocketAddr::new(node, port)).build()?;
+        let address = SocketAddr::new(node, port);
+        let client = builder.resolve(shop::HOSTNAME, address).build()?;
 
-        let key = hmac::Key::new(hmac::HMAC_SHA256, shop::SECRET.as_bytes());
-        let signature = const_hex::encode(hmac::sign(&key, webhook.body.as_bytes()));
+        let authority = match self {
+            Self::Http | Self::Https(_) => format!("{}:{port}", shop::HOSTNAME),
+            Self::HttpsByAddress(_) => address.to_string(),
+        };
         let request = client
-            .post(format!("{scheme}://{}:{port}{}", shop::HOSTNAME, webhook.path))
-            .header("x-signature-256", format!("sha256={signature}"))
+            .post(format!("{scheme}://{authority}{}", webhook.path))
+            .header("x-signature-256", webhook.signature())
             .body(webhook.body);
 
         let status = request.send().await?.status();

@@ -241,7 +241,9 @@ fn write_file(forest: &JourneyForest, path: &str, text: &str) {
 }
 
 fn write_application(forest: &JourneyForest, script: &str) {
-    write_file(forest, FOREST_YAML_PATH, FOREST_YAML);
+    // Without a source, `doctor` would find no application behind the TLS port.
+    let source = if forest.pebble.is_some() { WEBHOOK_SOURCE } else { "" };
+    write_file(forest, FOREST_YAML_PATH, &[source, FOREST_YAML].concat());
     write_file(forest, SCRIPT_PATH, script);
 }
 
@@ -297,7 +299,13 @@ fn running_version(forest: &JourneyForest) -> u64 {
 
 /// Starts sending payments from the operator's host through the ingress servers.
 fn start_external_publisher(forest: &JourneyForest) -> NimsforestLoadPublisher {
-    let login = forest.run_ok("user add grove probe --unrestricted --no-test")["details"].take();
+    let mut login = forest.run_ok("user add grove probe --unrestricted --no-test")["details"].take();
+    // The login then has the shop's name, which only the simulated hosts can resolve.
+    if forest.pebble.is_some() {
+        let urls: Vec<_> = forest.nodes().iter().map(|node| format!("tls://[{}]:4224", node.ip)).collect();
+        login["servers"] = urls.join(",").into();
+    }
+
     NimsforestLoadPublisher::start_external(
         forest.network(),
         OPERATOR_HOST,

@@ -4,14 +4,14 @@ use std::fs;
 
 use forest_core::keys::OperatorKey;
 use forest_core::testing::ssh_key_of;
-use forest_tests::cloud::{OperatorMachineFixture, SimulatedCloud};
+use forest_tests::cloud::OperatorMachineFixture;
 use forest_tests::signed::read_document;
 use serde_json::{Value, json};
 
 use super::agreement::Journey;
 use super::commands::grow_to_three_nodes;
 use super::deploy::engine_pids;
-use super::forest::{JourneyForest, JourneyHosts};
+use super::forest::JourneyForest;
 
 /// The laptop's settings, each with the phone's.
 const PHONE_DEFAULTS: [(&str, &str); 4] = [
@@ -25,7 +25,7 @@ const SERVER_PROPERTIES: [&str; 4] =
     ["/server_type/name", "/location/name", "/image/name", "/public_net/ipv4"];
 
 pub(super) fn new_phone(forest: &JourneyForest) -> OperatorMachineFixture {
-    let phone = cloud(forest).cli_host();
+    let phone = forest.cloud().cli_host();
     phone.set_ssh_key(&ssh_key_of("phone"));
     for (laptop_setting, phone_setting) in PHONE_DEFAULTS {
         phone.replace_in_config(laptop_setting, phone_setting);
@@ -50,7 +50,7 @@ pub(super) fn both_devices_restart_every_node(journey: &mut Journey) {
     let forest = &mut journey.forest;
     assert_servers_are_alike(forest);
     // The step may run alone.
-    if cloud(forest).api.project().resources("ssh_keys").len() == 1 {
+    if forest.cloud().api.project().resources("ssh_keys").len() == 1 {
         list_the_phones_key(forest);
     }
 
@@ -84,7 +84,7 @@ fn list_the_phones_key(forest: &JourneyForest) -> Value {
 }
 
 fn assert_servers_are_alike(forest: &JourneyForest) {
-    let servers = cloud(forest).api.project().resources("servers");
+    let servers = forest.cloud().api.project().resources("servers");
     for server in &servers {
         for property in SERVER_PROPERTIES {
             assert_eq!(
@@ -94,11 +94,4 @@ fn assert_servers_are_alike(forest: &JourneyForest) {
             );
         }
     }
-}
-
-fn cloud(forest: &JourneyForest) -> &SimulatedCloud {
-    let JourneyHosts::Cloud { cloud, .. } = &forest.hosts else {
-        panic!("this step needs the simulated cloud")
-    };
-    cloud
 }

@@ -11,6 +11,8 @@ use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::cloud::{CapturedCommandOutput, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::netns::SimulatedHostsBridgeNetwork;
+use forest_tests::nimsforest::shop;
+use forest_tests::pebble::PebbleServer;
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{http, nats, nimsforest, process};
@@ -52,6 +54,8 @@ pub(super) struct JourneyForest {
     /// Whether the spec has the accounts of the example.
     pub(super) has_accounts: bool,
     pub(super) bucket: Option<BackupBucket>,
+    /// The CA of a cloud forest whose every spec has a TLS port with `certificate: auto`.
+    pub(super) pebble: Option<PebbleServer>,
     /// The number of ssh machines that have been given to a node.
     pub(super) used_machines: Cell<usize>,
     /// The operator's second device for a cloud forest. The two take turns with the steps.
@@ -66,6 +70,7 @@ impl JourneyForest {
             runs_nimsforest: false,
             has_accounts: false,
             bucket: None,
+            pebble: None,
             used_machines: Cell::new(0),
             idle_device: None,
         }
@@ -200,7 +205,8 @@ impl JourneyForest {
         let ingress = if self.runs_nimsforest { "" } else { INGRESS_KEYS };
         let accounts = if self.has_accounts { example_accounts() } else { "" };
         let backup = self.bucket.as_ref().map(BackupBucket::spec_section).unwrap_or_default();
-        let spec = format!("name: grove\n{ingress}\n{accounts}\n{backup}\n{keys}\n");
+        let https = self.pebble.as_ref().map(shop::automatic_https_keys).unwrap_or_default();
+        let spec = format!("name: grove\n{ingress}\n{accounts}\n{backup}\n{https}\n{keys}\n");
         fs::write(self.home().join("spec.yaml"), spec).unwrap();
         self.command("apply -f spec.yaml --timeout 5m")
     }
@@ -278,6 +284,19 @@ impl JourneyForest {
         cli
     }
 
+    /// Returns the simulated cloud, and panics for a forest on other hosts.
+    #[track_caller]
+    pub(super) fn cloud(&self) -> &SimulatedCloud {
+        let JourneyHosts::Cloud { cloud, .. } = &self.hosts else { panic!("this step needs the cloud") };
+        cloud
+    }
+
+    /// Returns the CA, and panics for a forest without automatic certificates.
+    #[track_caller]
+    pub(super) fn pebble(&self) -> &PebbleServer {
+        self.pebble.as_ref().expect("this step needs automatic certificates")
+    }
+
     pub(super) fn nodes(&self) -> Vec<JourneyNode> {
         parse_nodes(&self.run("status grove").json())
     }
@@ -307,6 +326,12 @@ impl JourneyForest {
     pub(super) fn get(&self, node: &JourneyNode, path: &str) -> String {
         let response = self.on_host(node, |ip| http::get((ip, 8223).into(), path));
         response.map(|response| response.body).unwrap_or_default()
+    }
+
+    /// Returns whether the node's `/readyz` has the status 200.
+    pub(super) fn is_ready(&self, node: &JourneyNode) -> bool {
+        let response = self.on_host(node, |ip| http::get((ip, 8223).into(), "/readyz"));
+        response.is_ok_and(|response| response.code == 200)
     }
 
     /// Returns the node's `/health`, or null.

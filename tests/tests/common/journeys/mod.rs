@@ -8,6 +8,7 @@ mod accounts;
 mod agreement;
 mod balance;
 mod busy;
+mod certificates;
 mod churn;
 mod commands;
 mod deaths;
@@ -184,6 +185,12 @@ journeys! {
         // The next two steps leave a warning for ten minutes.
         busy::hung_nim_blocks_a_stop_until_its_loss_is_accepted(3),
         busy::hung_nim_leaves_a_deployment_to_be_resumed(3),
+    }
+
+    Slow automatic_certificates on cloud_nimsforest_with_short_certificates {
+        certificates::nodes_renew_three_times_without_morpheus(3),
+        certificates::outage_of_the_ca_is_reported_and_resolves(3),
+        certificates::agents_finish_once_a_foreign_zone_has_the_records(3),
     }
 
     Slow local_nimsforest_commands on local_nimsforest {

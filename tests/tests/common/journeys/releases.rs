@@ -4,13 +4,14 @@ use std::fs;
 
 use forest_basics::binary::Sha256;
 use forest_tests::apache::ApacheServer;
-use forest_tests::cloud::cli_host::stripped_agent_binary;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::nimsforest::shop;
 use forest_tests::wait::wait_for_value;
 use forest_tests::{fake_nimsforest, nats, nimsforest};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::agreement::Journey;
-use super::forest::{JourneyForest, JourneyHosts};
+use super::forest::JourneyForest;
 
 /// The name under which each release replaces the one before it.
 const LATEST: &str = "forest-linux-amd64";
@@ -27,16 +28,42 @@ pub(super) fn plant_the_first_release(forest: &JourneyForest, nodes: usize) {
         format!("integration:\n  nimsforest_install: true\n  nimsforest_download_url: \"{url}\"\n");
     fs::write(&config, fs::read_to_string(&config).unwrap() + &integration).unwrap();
 
+    let planted = if forest.pebble.is_some() {
+        plant_from_a_spec(forest, nodes)
+    } else {
+        plant_with_flags(forest, nodes)
+    };
+    assert_plan_pins(&planted, &url, Sha256::digest(&first));
+
+    web_server(forest).publish_release(LATEST, &second_release());
+}
+
+fn plant_with_flags(forest: &JourneyForest, nodes: usize) -> Value {
     let size = if nodes == 1 { "small".to_owned() } else { format!("--nodes {nodes}") };
-    let planted = forest.run_ok(&format!(
+    forest.run_ok(&format!(
         "plant cloud {size} --name grove --timeout 5m --agent-binary {} --standby-binary {} \
          --env FAKE_NIMSFOREST_NATS_SERVER --env ANTHROPIC_API_KEY",
         stripped_agent_binary().display(),
         nats::oldest_supported().display()
-    ));
-    assert_plan_pins(&planted, &url, Sha256::digest(&first));
+    ))
+}
 
-    web_server(forest).publish_release(LATEST, &second_release());
+/// Only a spec can ask for automatic certificates. It also deploys the shop, because a TLS port needs an application.
+fn plant_from_a_spec(forest: &JourneyForest, nodes: usize) -> Value {
+    shop::write_files(&forest.home().join("shop"));
+    let engine = json!({
+        "kind": "nimsforest",
+        "standby_binary": nats::oldest_supported(),
+        "files": ["shop/forest.yaml"],
+        "env": ["FAKE_NIMSFOREST_NATS_SERVER", "ANTHROPIC_API_KEY", "NIMSFOREST_WEBHOOK_ADDR", "SHOP_SECRET"],
+    });
+    let mut apply = forest.apply_command(&format!("nodes: {nodes}\nengine: {engine}"));
+    apply.arg("--agent-binary").arg(stripped_agent_binary()).envs(shop::VARIABLES);
+
+    let output = run_command(&mut apply).assert_exit_code(0);
+
+    assert!(output.stdout.contains(&format!("https://{}", shop::HOSTNAME)), "{}", output.stdout);
+    output.json()
 }
 
 pub(super) fn upgrade_to_the_second_release(journey: &mut Journey) {
@@ -78,10 +105,7 @@ fn second_release() -> Vec<u8> {
 }
 
 fn web_server(forest: &JourneyForest) -> &ApacheServer {
-    let JourneyHosts::Cloud { cloud, .. } = &forest.hosts else {
-        panic!("this step needs the simulated cloud")
-    };
-    &cloud.storage
+    &forest.cloud().storage
 }
 
 /// Applies the forest's current spec with `url` as its `engine.binary`.

@@ -1,11 +1,16 @@
 //! The kinds of forest on which a journey can run. Each function prepares the hosts and passes them to `travel`.
 
+use std::time::Duration;
+
 use forest_tests::cloud::CloudServerSimulationMode;
 use forest_tests::nats;
 use forest_tests::netns::{SimulatedHostsBridgeNetwork, run_in_namespace};
+use forest_tests::nimsforest::shop;
+use forest_tests::pebble::{PebbleServer, SHORTLIVED_LIFETIME};
 use forest_tests::s3_server::{S3Implementation, S3Server};
 use forest_tests::ssh::SimulatedSshMachines;
 
+use super::certificates::SHORT_LIFETIME;
 use super::devices;
 use super::forest::{JourneyForest, JourneyHosts, OPERATOR_HOST};
 use super::hand_made::HandMadeHosts;
@@ -79,10 +84,23 @@ pub(super) fn cloud_nimsforest(travel: Travel<'_>) {
     travel(JourneyForest { runs_nimsforest: true, ..JourneyForest::on(hosts) });
 }
 
-/// Like [`cloud_nimsforest`], but a laptop plants it and then takes turns with a phone.
+/// Like [`cloud_nimsforest`], with automatic certificates. A laptop plants it, and then takes turns with a phone.
 pub(super) fn cloud_nimsforest_with_two_devices(travel: Travel<'_>) {
-    cloud_nimsforest(&|forest| {
+    cloud_nimsforest_with_pebble(SHORTLIVED_LIFETIME, &|forest| {
         travel(JourneyForest { idle_device: Some(devices::new_phone(&forest)), ..forest });
+    });
+}
+
+/// Like [`cloud_nimsforest`], with automatic certificates that are renewed about once a minute.
+pub(super) fn cloud_nimsforest_with_short_certificates(travel: Travel<'_>) {
+    cloud_nimsforest_with_pebble(SHORT_LIFETIME, travel);
+}
+
+/// Adds a CA whose certificates are valid for `lifetime`, and a zone in which morpheus publishes the shop's name.
+fn cloud_nimsforest_with_pebble(lifetime: Duration, travel: Travel<'_>) {
+    cloud_nimsforest(&|forest| {
+        forest.cloud().api.project().add_zone(shop::ZONE);
+        travel(JourneyForest { pebble: Some(PebbleServer::start(forest.cloud(), lifetime)), ..forest });
     });
 }
 

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::agreement::Journey;
 use super::commands::upgrade_the_agent;
 use super::deploy::wait_until_in_soil;
-use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
+use super::forest::{JourneyForest, JourneyNode};
 use super::webhooks::{DeployedShop, addresses, assert_every_webhook_runs_once};
 
 /// At lower rates, a change of leader rarely meets a write in flight.
@@ -38,11 +38,9 @@ pub(super) fn new_agents_refuse_no_webhook(journey: &mut Journey) {
     assert_every_webhook_runs_once(&journey.forest, sender);
 }
 
-fn reload_each_agent(forest: &JourneyForest, sender: &WebhookLoadSender) {
-    let JourneyHosts::Cloud { cloud, .. } = &forest.hosts else { panic!("this step needs the cloud") };
-
+pub(super) fn reload_each_agent(forest: &JourneyForest, sender: &WebhookLoadSender) {
     // The first process of a simulated machine is its agent.
-    cloud.for_each_machine(|machine| {
+    forest.cloud().for_each_machine(|machine| {
         let count_reloads = || machine.console_log().matches("inherited the instance lock").count();
         let earlier_count = count_reloads();
 

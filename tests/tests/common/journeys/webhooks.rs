@@ -1,16 +1,18 @@
 //! The step that follows the section on webhooks in the NimsForest guide, and the helpers of all steps that send webhooks
 //! to the [`shop`] application. They go over HTTPS from the operator's host.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Range;
 
 use forest_tests::application_probe::SINGLE_STREAM;
 use forest_tests::certificate::{CERTIFICATE_FILE, ExternalCa};
+use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::nimsforest::shop::{self, Webhook};
 use forest_tests::nimsforest::{
-    self, HumusTaskCounter, NimsforestEventLog, WebhookLoadSender, WebhookTransport,
+    self, HumusTaskCounter, NimsforestEventLog, WebhookLoadSender, WebhookTransport, tls_config_trusting,
 };
 use forest_tests::wait::{wait_for_value, wait_until};
 
@@ -23,22 +25,26 @@ use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
 pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Journey) {
     let forest = &journey.forest;
     let shop = DeployedShop::deploy(forest);
-    for change in ["add ports.webhooks", "change cloud firewall"] {
-        assert!(shop.planned.iter().any(|line| line == change), "{:?}", shop.planned);
-    }
-    pay_at_each_node(forest, &shop);
+    pay_by_name_and_by_address(forest, &shop);
     let plain_port = (forest.nodes()[0].ip, 8081);
     assert_eq!(forest.network().try_connect(OPERATOR_HOST, plain_port), TcpConnectOutcome::Dropped);
-
-    // Senders need a DNS record too.
-    let doctor = forest.run("doctor grove").assert_exit_code(4).json();
-    assert_eq!(doctor["findings"][0]["reason"], "client_url_failed", "{doctor:#}");
-    publish_hostname(forest);
 
     switchover_drops_no_chat_and_refuses_no_webhook(forest, &shop);
 
     fail_over_and_replace_the_active_node(journey);
-    pay_at_each_node(&journey.forest, &shop);
+    pay_by_name_and_by_address(&journey.forest, &shop);
+}
+
+/// Asserts that DNS lists exactly the nodes, and that each has a certificate from Pebble for the name and its address.
+fn pay_by_name_and_by_address(forest: &JourneyForest, shop: &DeployedShop) {
+    let records = forest.cloud().api.project().resolve(shop::HOSTNAME, "AAAA");
+    let published: BTreeSet<IpAddr> = records.iter().map(|record| record.parse().unwrap()).collect();
+    assert_eq!(published, addresses(forest).into_iter().collect());
+
+    pay_at_each_node(forest, shop);
+
+    let tls = tls_config_trusting(&forest.pebble().issuing_root);
+    pay_at_each_node(forest, &DeployedShop { transport: WebhookTransport::HttpsByAddress(Box::new(tls)) });
 }
 
 fn switchover_drops_no_chat_and_refuses_no_webhook(forest: &JourneyForest, shop: &DeployedShop) {
@@ -54,7 +60,7 @@ fn switchover_drops_no_chat_and_refuses_no_webhook(forest: &JourneyForest, shop:
     assert_every_webhook_runs_once(forest, sender);
 }
 
-fn pay_at_each_node(forest: &JourneyForest, shop: &DeployedShop) {
+pub(super) fn pay_at_each_node(forest: &JourneyForest, shop: &DeployedShop) {
     for node in forest.nodes() {
         let number = rand::random();
         let post = || shop.post(forest, &node, Webhook::payment(number));
@@ -66,29 +72,44 @@ fn pay_at_each_node(forest: &JourneyForest, shop: &DeployedShop) {
 /// The [`shop`] application on a forest in the cloud.
 pub(super) struct DeployedShop {
     transport: WebhookTransport,
-    /// The lines of the deployment's plan.
-    planned: Vec<String>,
 }
 
 impl DeployedShop {
-    /// Deploys the application, which changes nothing if an earlier step has. Its name has no DNS record yet.
+    /// Deploys the application with a DNS record, which changes nothing if an earlier step has. Its certificate is a
+    /// supplied one unless the forest has a Pebble.
     pub(super) fn deploy(forest: &JourneyForest) -> Self {
         shop::write_files(&forest.home().join("shop"));
+        let Some(pebble) = &forest.pebble else { return Self::deploy_with_a_supplied_certificate(forest) };
+
+        apply_with_variables(forest, shop::ENGINE_KEYS);
+        Self { transport: WebhookTransport::Https(Box::new(tls_config_trusting(&pebble.issuing_root))) }
+    }
+
+    fn deploy_with_a_supplied_certificate(forest: &JourneyForest) -> Self {
         let certificate = forest.home().join(CERTIFICATE_FILE);
-        if !certificate.exists() {
+        let is_first_deployment = !certificate.exists();
+        if is_first_deployment {
             ExternalCa::create(forest.home()).issue(shop::HOSTNAME, 89);
         }
 
-        // Webhooks need no NATS user, so that of an earlier step is pruned.
-        let mut apply = forest.apply_command(&shop::spec_keys());
-        let output = run_command(apply.arg("--prune").envs(shop::VARIABLES)).assert_exit_code(0);
-        Self { transport: WebhookTransport::https(&certificate), planned: changes(&output) }
+        let planned = changes(&apply_with_variables(forest, &shop::spec_keys()));
+        if is_first_deployment {
+            for change in ["add ports.webhooks", "change cloud firewall"] {
+                assert!(planned.iter().any(|line| line == change), "{planned:?}");
+            }
+
+            // Senders need a DNS record too.
+            let doctor = forest.run("doctor grove").assert_exit_code(4).json();
+            assert_eq!(doctor["findings"][0]["reason"], "client_url_failed", "{doctor:#}");
+        }
+
+        publish_hostname(forest);
+        Self { transport: WebhookTransport::https(&certificate) }
     }
 
-    /// Deploys the application with a DNS record, and waits until every node takes its webhooks.
+    /// Deploys the application, and waits until every node takes its webhooks.
     pub(super) fn open(forest: &JourneyForest) -> Self {
         let shop = Self::deploy(forest);
-        publish_hostname(forest);
         pay_at_each_node(forest, &shop);
         shop
     }
@@ -123,6 +144,12 @@ impl DeployedShop {
         sender.wait_for_more();
         sender
     }
+}
+
+#[track_caller]
+fn apply_with_variables(forest: &JourneyForest, keys: &str) -> CapturedCommandOutput {
+    // Webhooks need no NATS user, so that of an earlier step is pruned.
+    run_command(forest.apply_command(keys).arg("--prune").envs(shop::VARIABLES)).assert_exit_code(0)
 }
 
 /// Points the application's name at the node of the probe's single replica, which survives every step.

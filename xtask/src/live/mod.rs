@@ -3,6 +3,7 @@
 //! The check buys nothing before the operator has agreed to its maximum cost. Whatever happens afterwards, including
 //! Ctrl-C, it deletes what it created through the API and writes a report that contains no secret.
 
+mod certificate;
 mod cost;
 mod project;
 mod scenario;
@@ -17,6 +18,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
 
+use self::certificate::{AcmeArgs, LiveCheckCa};
 use self::cost::LivePurchasePlan;
 use self::project::{CreatedResourceFilter, HetznerProject};
 use self::session::LiveCheckSession;
@@ -52,6 +54,8 @@ pub(crate) struct LiveCheckArgs {
     /// Do not rotate the accounts of the share, for servers that do not mount it with CIFS.
     #[arg(long)]
     skip_share_rotation: bool,
+    #[command(flatten)]
+    acme: AcmeArgs,
 }
 
 /// Runs the live check.
@@ -71,6 +75,7 @@ pub(crate) fn run(args: &LiveCheckArgs) -> anyhow::Result<()> {
         project.ensure_unused().await?;
         LivePurchasePlan::fetch(&project).await
     })?;
+    let ca = runtime.block_on(LiveCheckCa::load(&args.acme))?;
     let engine = match &args.engine_binary {
         Some(path) => path.clone(),
         None if args.forest_binary.is_some() => {
@@ -93,7 +98,7 @@ pub(crate) fn run(args: &LiveCheckArgs) -> anyhow::Result<()> {
         confirm()?;
     }
     interrupt::defer()?;
-    runtime.block_on(run_and_clean_up(args, &project, &mut session))
+    runtime.block_on(run_and_clean_up(args, &project, &ca, &mut session))
 }
 
 fn confirm() -> anyhow::Result<()> {
@@ -108,6 +113,7 @@ fn confirm() -> anyhow::Result<()> {
 async fn run_and_clean_up(
     args: &LiveCheckArgs,
     project: &HetznerProject,
+    ca: &LiveCheckCa,
     session: &mut LiveCheckSession,
 ) -> anyhow::Result<()> {
     let mut created = CreatedResourceFilter {
@@ -119,7 +125,7 @@ async fn run_and_clean_up(
         .until_true(|| std::future::ready(interrupt::received()));
     // Dropping the scenario kills its running command, so that nothing is created behind the cleanup.
     let outcome = tokio::select! {
-        outcome = scenario::run(session, project, &mut created, args.skip_share_rotation) => outcome,
+        outcome = scenario::run(session, project, ca, &mut created, args.skip_share_rotation) => outcome,
         is_interrupted = interrupted => Err(match is_interrupted {
             true => anyhow!("the check was interrupted"),
             false => anyhow!("the check exceeded its time limit"),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use async_nats::{ConnectOptions, jetstream};
 
+use super::certificate::LiveCheckCa;
 use super::project::{CreatedResourceFilter, HetznerProject, describe};
 use super::session::LiveCheckSession;
 use super::ssh_keys;
@@ -23,6 +24,7 @@ const DIAGNOSTICS_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) async fn run(
     session: &mut LiveCheckSession,
     project: &HetznerProject,
+    ca: &LiveCheckCa,
     created: &mut CreatedResourceFilter,
     skip_share_rotation: bool,
 ) -> anyhow::Result<()> {
@@ -62,7 +64,9 @@ pub(super) async fn run(
         change.push("--yes");
         session.run(&change).await?;
         if published == 0 {
-            publish_name(session, &server_addresses(project, created).await?).await?;
+            let addresses = server_addresses(project, created).await?;
+            ca.order_and_verify(session, addresses.clone()).await?;
+            publish_name(session, &addresses).await?;
             ssh_keys::switch_to_second_key(session).await?;
         }
         check_records_and_placement(project, created, zone).await?;

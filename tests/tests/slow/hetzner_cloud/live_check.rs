@@ -10,6 +10,7 @@ use forest_tests::cloud::{
 use forest_tests::command::RunningCommand;
 use forest_tests::executables::{built_binary, write_script};
 use forest_tests::fake_hetzner::{ApiFaultInjectionRule, InjectedApiFault, TOKEN};
+use forest_tests::pebble::{PebbleServer, SHORTLIVED_LIFETIME};
 use forest_tests::wait::{sleep_poll_interval, wait_until};
 use forest_tests::{nats, nimsforest, process};
 use rustix::process::Signal;
@@ -32,12 +33,17 @@ const RESOURCE_KINDS: [&str; 8] = [
 struct LiveCheckFixture {
     cloud: SimulatedCloud,
     cli: OperatorMachineFixture,
+    /// The CA that replaces Let's Encrypt's staging service.
+    pebble: PebbleServer,
 }
 
 impl LiveCheckFixture {
     fn new(backing: CloudServerSimulationMode) -> Self {
         let (cloud, cli) = cloud_with_backing(backing);
-        let fixture = Self { cloud, cli };
+        let pebble = PebbleServer::start(&cloud, SHORTLIVED_LIFETIME);
+        fs::write(cli.path("roots.pem"), pebble.roots()).unwrap();
+
+        let fixture = Self { cloud, cli, pebble };
         fixture.add_ssh_key(1, &json!({}));
         // The check gives morpheus a new home directory, but the fake ssh keeps its files in the fixture's.
         fixture.cloud.grant_ssh_access(&fixture.cli);
@@ -70,6 +76,7 @@ impl LiveCheckFixture {
         let mut command =
             self.cli.command_with_binary(&built_binary("xtask"), &[&options[..], args].concat());
         command.arg("--agent-binary").arg(stripped_agent_binary());
+        command.args(["--acme-directory", &self.pebble.directory_url, "--acme-roots", "roots.pem"]);
         let server =
             if args.contains(&"--forest-binary") { nats::nimsforest_embedded() } else { nats::server() };
         command.arg("--engine-binary").arg(server);
@@ -130,6 +137,7 @@ fn assert_check_passes(args: &[&str], planned_engine: &str) {
     let steps = [
         "morpheus config init",
         "morpheus plant",
+        "apply -f no-https.yaml",
         "morpheus grow",
         "morpheus node replace",
         "--ca",

@@ -129,11 +129,11 @@ impl WebhookLoadStats {
             .collect()
     }
 
-    /// Describes each webhook that got another status or no response.
+    /// Describes each webhook that got another status or no response, and that did so within `limit`.
     #[must_use]
-    pub fn refusals(&self) -> Vec<String> {
+    pub fn refusals_within(&self, limit: Duration) -> Vec<String> {
         let describe = |webhook: &FinishedWebhook| {
-            let refusal = webhook.refusal.as_ref()?;
+            let refusal = webhook.refusal.as_ref().filter(|_| webhook.duration < limit)?;
             let offset = webhook.sent_at - self.webhooks[0].sent_at;
             Some(format!(
                 "sent to {} at {offset:.1?}, failed after {:.1?}: {refusal}",

@@ -49,11 +49,11 @@ pub(super) fn account_key(observed: &ObservedNodeState) -> Option<&Secret> {
 }
 
 impl AcmeGoal {
-    /// Returns `None` unless a certificate [`is_wanted`] and the node knows its addresses.
+    /// Returns `None` unless a certificate [`is_wanted`] and the node knows its own and its peers' addresses.
     pub(super) fn of(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
         let account_key = account_key(observed)?.clone();
         let document = observed.share.secrets.as_ref()?.document.content();
-        let addresses = observed.network.addresses.as_ref()?;
+        let addresses = observed.network.addresses.as_ref().filter(|_| observed.share.registry.is_some())?;
 
         let mut all_addresses = vec![addresses.address];
         all_addresses.extend(addresses.source_addresses.iter());

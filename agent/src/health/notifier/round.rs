@@ -59,7 +59,9 @@ impl<'a> NotifierRound<'a> {
     pub(super) fn problems(&self) -> BTreeMap<String, ForestProblem> {
         // Running NimsForest without an AI service is a choice, and a failed request is repeated anyway.
         let is_news = |problem: &&Problem| {
-            !problem.has_reason(Reason::NimsforestNoKey) && !problem.has_reason(Reason::NotificationFailed)
+            !problem.has_reason(Reason::NimsforestNoKey)
+                && !problem.has_reason(Reason::NotificationFailed)
+                && !problem.awaits_first_certificate(self.state.now)
         };
         let mut by_id = BTreeMap::new();
         for problem in self.all_problems().filter(is_news) {

@@ -141,7 +141,7 @@ pub struct ApplicationPort {
 
 impl ApplicationPort {
     /// Runs `serve` in a task for each connection and its peer's address, until the agent stops accepting. Dropping the
-    /// future closes the port and its connections.
+    /// future closes the port and its connections, and only that drops `serve`.
     ///
     /// # Errors
     /// Fails if the socket cannot be registered with the current runtime, or removed from it.
@@ -156,7 +156,7 @@ impl ApplicationPort {
         let disposal = tokio::select! {
             biased;
             Ok(disposal) = stop.wait_for(Option::is_some) => *disposal,
-            never = connections.accept(&listener, serve) => match never {},
+            never = connections.accept(&listener, &serve) => match never {},
         };
         if disposal == Some(SocketDisposal::Keep) {
             ports.idle_sockets().push(listener.into_std()?);

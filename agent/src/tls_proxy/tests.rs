@@ -9,7 +9,7 @@ use tokio::io::duplex;
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::*;
-use crate::application_ports::{ApplicationPortKind, ApplicationPorts};
+use crate::application_ports::{ApplicationPortKind, ApplicationPorts, SocketDisposal};
 use crate::health::ConnLimits;
 
 /// A timeout that only a hung test reaches.
@@ -25,6 +25,7 @@ fn config_with_new_key(target_port: u16) -> TlsProxyConfig {
 /// A proxy in front of a listener. Its connections block the test's runtime, which must not affect the proxy.
 struct ProxyFixture {
     proxy: TlsProxy,
+    ports: ApplicationPorts,
     address: SocketAddr,
     application: std::net::TcpListener,
 }
@@ -39,10 +40,11 @@ impl ProxyFixture {
     fn start() -> Self {
         let application = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let any_port = (Ipv4Addr::LOCALHOST, 0).into();
-        let port = ApplicationPorts::default().open(ApplicationPortKind::Tls, any_port).unwrap();
+        let ports = ApplicationPorts::default();
+        let port = ports.open(ApplicationPortKind::Tls, any_port).unwrap();
         let address = port.address();
         let config = config_with_new_key(application.local_addr().unwrap().port());
-        Self { proxy: TlsProxy::start(port, config).unwrap(), address, application }
+        Self { proxy: TlsProxy::start(port, config).unwrap(), ports, address, application }
     }
 
     /// Connects a client that accepts only the certificate of `config`.
@@ -84,6 +86,16 @@ async fn new_certificate_is_served_without_closing_a_connection() {
 
     fixture.connect(&renewed).exchange().unwrap();
     earlier.exchange().unwrap();
+}
+
+/// The step `tls_ports` drops a proxy that is not running, which would cut the requests that are still finishing.
+#[tokio::test]
+async fn proxy_that_has_stopped_accepting_still_counts_as_running() {
+    let fixture = ProxyFixture::start();
+
+    fixture.ports.stop_accepting(SocketDisposal::Keep).await;
+
+    assert!(fixture.proxy.is_running());
 }
 
 #[tokio::test]

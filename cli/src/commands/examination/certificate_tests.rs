@@ -2,10 +2,14 @@
 
 use forest_basics::reason::HealthStatus::{Fail, Warn};
 use forest_core::health::HealthCheckName::PeersReachable;
+use forest_core::keys::OperatorKey;
+use forest_core::keys::ca::SuppliedCertificate;
+use forest_core::spec::ForestSpec;
 use jiff::SignedDuration;
 
 use super::tests::state;
 use super::*;
+use crate::share::registry_client::first_document;
 use crate::transport::probe::samples::{
     NOW, acme_report, failed_acme_report, healthy_probe, kill_node, report_mut, set_check,
 };
@@ -44,6 +48,28 @@ fn dead_peer_does_not_hide_an_expired_certificate() {
 
     let reasons: Vec<_> = problems.iter().filter_map(|problem| problem.reason.known()).collect();
     assert_eq!(reasons, [Reason::AgentUnreachable, Reason::AcmeCertificateExpired]);
+}
+
+#[test]
+fn dead_peer_does_not_hide_an_expired_supplied_certificate() {
+    let spec =
+        ForestSpec::parse("name: grove\nports: { a: { port: 8081, tls_port: 443, from: [] } }").unwrap();
+    let mut document = first_document(&spec.name, String::new(), &OperatorKey::generate().unwrap()).unwrap();
+    document.set_spec(spec);
+    document.supplied_certificate = Some(SuppliedCertificate {
+        chain: String::new(),
+        key: "key".into(),
+        ca: None,
+        not_before: None,
+        not_after: NOW.parse().unwrap(),
+    });
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    kill_node(&mut probes, 2);
+
+    let problems = diagnose(&ForestState { document: Some(&document), ..state(&probes) }).problems;
+
+    let expiry = problems.iter().find(|problem| problem.has_reason(Reason::SuppliedCertificateExpired));
+    assert_eq!(expiry.map(|problem| (problem.status, problem.nodes.len())), Some((Fail, 2)), "{problems:#?}");
 }
 
 #[test]

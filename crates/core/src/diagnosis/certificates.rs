@@ -43,14 +43,23 @@ pub(super) fn refine(report: &HealthReport, mut problem: Problem) -> Problem {
     }
 }
 
-/// Returns the problem of an expired automatic certificate whose check has another reason to report, such as a peer that
-/// is down. That peer may be why the renewals have failed.
-pub(super) fn find_hidden_expiry(state: &ForestState<'_>, report: &HealthReport) -> Option<Problem> {
-    let reason = Reason::AcmeCertificateExpired;
+/// Returns the problems of the expired certificates whose check has another reason to report, such as a peer that is
+/// down. That peer may be why the renewals have failed.
+pub(super) fn find_hidden_expiries(state: &ForestState<'_>, report: &HealthReport) -> Vec<Problem> {
+    let is_reported = |problem: &Problem| {
+        let mut checks = report.checks.iter().into_iter();
+        checks.any(|(_, check)| check.reason.as_ref() == Some(&problem.reason))
+    };
+
+    let expiries = [find_acme_expiry(state, report), find_supplied_expiry(state)];
+    let hidden = expiries.into_iter().flatten().filter(|problem| !is_reported(problem));
+    hidden.map(|problem| Problem { nodes: vec![report.node_id.to_string()], ..problem.failing() }).collect()
+}
+
+fn find_acme_expiry(state: &ForestState<'_>, report: &HealthReport) -> Option<Problem> {
     let acme = report.acme.as_ref()?;
     let expires_at = acme.certificate.as_ref()?.not_after;
-    let is_reported = report.checks.iter().into_iter().any(|(_, check)| check.has_reason(reason));
-    if state.now < expires_at || is_reported {
+    if state.now < expires_at {
         return None;
     }
 
@@ -63,6 +72,26 @@ pub(super) fn find_hidden_expiry(state: &ForestState<'_>, report: &HealthReport)
         }
     }
 
-    let problem = Problem::new(ProblemSubject::NodeCheck, reason, &message, EXPIRY_EFFECT, remedy).failing();
-    Some(Problem { nodes: vec![report.node_id.to_string()], since: Some(expires_at), ..problem })
+    let problem = Problem::new(
+        ProblemSubject::NodeCheck,
+        Reason::AcmeCertificateExpired,
+        &message,
+        EXPIRY_EFFECT,
+        remedy,
+    );
+    Some(Problem { since: Some(expires_at), ..problem })
+}
+
+fn find_supplied_expiry(state: &ForestState<'_>) -> Option<Problem> {
+    let document = state.document.filter(|document| document.spec.has_external_clients())?;
+    let expires_at = document.supplied_certificate.as_ref()?.not_after;
+    if state.now < expires_at {
+        return None;
+    }
+
+    let reason = Reason::SuppliedCertificateExpired;
+    let message = format!("the certificate for external clients expired at {}", rfc3339(expires_at));
+    let problem =
+        Problem::new(ProblemSubject::NodeCheck, reason, &message, EXPIRY_EFFECT, state.usual_remedy(reason));
+    Some(Problem { since: Some(expires_at), ..problem })
 }

@@ -107,7 +107,7 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let of_node =
         |report| root_checks(report).into_iter().map(move |root| check_problem(state, report, &root));
     let gates = state.reports().filter_map(|report| hidden_gate_problem(state, report));
-    let expiries = state.reports().filter_map(|report| certificates::find_hidden_expiry(state, report));
+    let expiries = state.reports().flat_map(|report| certificates::find_hidden_expiries(state, report));
     state.reports().flat_map(of_node).chain(gates).chain(expiries).collect()
 }
 

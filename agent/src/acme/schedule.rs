@@ -14,6 +14,7 @@
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
+use forest_basics::time::rfc3339;
 use forest_core::health::{AcmeCertificateReport, AcmeFailure, AcmeReport};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -248,13 +249,35 @@ impl AcmeState {
             not_before: certificate.not_before,
             not_after: certificate.not_after,
         });
+        let next_attempt_at = self.next_attempt_at(goal, now).max(now);
+
         AcmeReport {
             settings_digest: goal.settings_digest.clone(),
             identifiers: goal.identifiers.clone(),
             certificate,
-            failure: self.failure.clone(),
-            next_attempt_at: self.next_attempt_at(goal, now).max(now),
+            failure: self.failure.clone().or_else(|| self.explain_postponement(goal, now)),
+            next_attempt_at,
         }
+    }
+
+    /// Returns why a missing certificate is not ordered although no attempt with these settings is known to have failed.
+    fn explain_postponement(&self, goal: &AcmeGoal, now: Timestamp) -> Option<AcmeFailure> {
+        // An order that is under way counts towards the limits too.
+        let is_ordering = self.attempts.is_some_and(|(_, at)| now < at + MARGIN);
+        if self.matching_certificate(goal).is_some() || is_ordering {
+            return None;
+        }
+
+        let (cause, since) = if self.validation_time(goal) > Some(now) {
+            ("an earlier validation has not succeeded", self.failed_validation_at?)
+        } else if self.issuance_time(goal) > Some(now) {
+            ("this node has had its share of certificates", self.issuances.last()?.at)
+        } else {
+            return None;
+        };
+        let until = rfc3339(self.next_attempt_at(goal, now));
+        let message = format!("{cause}, so the CA's limits allow no order before {until}");
+        Some(AcmeFailure { reason: Reason::AcmeOrderPostponed.into(), message, since, last_at: since })
     }
 }
 

@@ -209,8 +209,7 @@ impl ApplyOperation<'_> {
             report.error = Some(CliError::new(Reason::SpecDrift, message).with_next(next));
         }
 
-        let is_executed = report.has_succeeded();
-        if is_executed {
+        if report.has_succeeded() {
             change.verify_certificates(&plan, &mut report).await;
         }
 
@@ -222,7 +221,7 @@ impl ApplyOperation<'_> {
             });
             self.add_client_advice(&change.observed.document.spec, &mut report);
         }
-        if is_executed {
+        if report.has_succeeded() {
             change.report_https_urls(&mut report).await;
         }
         Ok(report.into_result())

@@ -90,6 +90,7 @@ impl DoctorArgs {
         examination.other_problems.extend(find_backup_problems(share, id).unwrap_or_default());
         let firewall = Vec::from_iter(examination.review_firewall().await);
         let dns = examination.review_dns().await;
+        examination.find_foreign_addresses().await;
         let logins = Vec::from_iter(examination.review_logins().await);
 
         let Examination { probes, streams, .. } = &examination;

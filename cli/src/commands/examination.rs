@@ -1,5 +1,7 @@
 //! Observes a forest for [`diagnose`], on behalf of the commands that report its problems. It changes nothing.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use forest_basics::id::NodeId;
@@ -14,9 +16,11 @@ use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, Member
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::StreamHealthReport;
 use jiff::Timestamp;
+use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use crate::args::NodeBinaryAndMachineArgs;
+use crate::clients::https_urls::identifier_addresses;
 use crate::error::CliError;
 use crate::execute::logins::LoginAttempts;
 use crate::machines::MachineDrift;
@@ -33,6 +37,7 @@ use crate::record::node_number;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::{Ui, format_node_list};
 
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two observations of a forest whose state is still changing.
 const SETTLING_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which a quick report waits for a new inventory.
@@ -198,6 +203,33 @@ impl<'a> Examination<'a> {
             return None;
         }
         Some(format!("the cloud firewall differs from the spec; `morpheus node repair {name}` {changes}"))
+    }
+
+    /// Adds a problem for each host name with automatic certificates that leads both to nodes and elsewhere, as after a
+    /// replacement in a zone that morpheus does not manage. Nothing else shows that before a renewal fails.
+    pub(super) async fn find_foreign_addresses(&mut self) {
+        let Some(document) = self.document().filter(|document| document.spec.uses_acme()) else { return };
+        if self.is_command_running || self.halt().is_some() {
+            return;
+        }
+
+        let mut known = Vec::new();
+        for probe in &self.probes {
+            // A silent node has a problem of its own, and its addresses are not all known.
+            let Some(acme) = probe.report().and_then(|report| report.acme.as_ref()) else { return };
+            known.extend(identifier_addresses(acme));
+            known.extend(self.forest.nodes.client_addresses(&probe.target.node));
+        }
+
+        let mut problems = Vec::new();
+        for hostname in &document.spec.clients.hostnames {
+            let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((hostname.as_str(), 0))).await else {
+                continue;
+            };
+            let found: Vec<_> = found.map(|address| address.ip()).collect();
+            problems.extend(foreign_address_problem(document.forest.as_str(), hostname, &found, &known));
+        }
+        self.other_problems.extend(problems);
     }
 
     /// Adds a problem for the nodes that have their automatic certificates, but are missing from a managed host name.
@@ -499,6 +531,32 @@ pub(super) fn add_members<'a>(state: &mut ForestState<'a>, observed: &'a Observe
             None => MachineState::NothingToStart,
         };
     }
+}
+
+/// Returns the problem of `hostname` if it was `found` at some of the `known` addresses of the nodes, and at others.
+fn foreign_address_problem(
+    forest: &str,
+    hostname: &str,
+    found: &[IpAddr],
+    known: &[IpAddr],
+) -> Option<Problem> {
+    let foreign: BTreeSet<&IpAddr> = found.iter().filter(|ip| !known.contains(ip)).collect();
+    // A name that leads to no node is reported by the nodes, and this machine's resolver may have a view of its own.
+    if foreign.is_empty() || !found.iter().any(|ip| known.contains(ip)) {
+        return None;
+    }
+
+    let addresses = foreign.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    Some(Problem::new(
+        ProblemSubject::Forest,
+        Reason::AcmeForeignAddress,
+        &format!("{hostname} also leads to {addresses}, which no node has"),
+        "senders that pick such an address fail, and so can the renewal of every node's certificate",
+        Remedy::manual(
+            forest,
+            &format!("delete the DNS records of {hostname} for {addresses}, and wait for their TTL"),
+        ),
+    ))
 }
 
 #[cfg(test)]

@@ -428,6 +428,10 @@ reasons! {
     /// The CA could not validate a host name or an address on port 80.
     AcmeValidationFailed = "acme_validation_failed",
         "let everyone reach port 80 at the nodes' addresses, and remove other addresses from DNS; the agents then continue";
+    /// The node postpones its order, to stay within the CA's limits.
+    AcmeOrderPostponed = "acme_order_postponed", "wait for that time; the agent then orders by itself";
+    /// A host name with automatic certificates also leads to an address that is no node's.
+    AcmeForeignAddress = "acme_foreign_address", "delete those DNS records";
     /// The CA cannot be reached, or has refused an order.
     AcmeOrderFailed = "acme_order_failed",
         "check that the node can reach the CA, and that the CA accepts the host names; the agent keeps trying";

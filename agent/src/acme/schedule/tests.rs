@@ -182,6 +182,18 @@ fn new_host_name_is_ordered_at_once_and_the_old_certificate_is_served_until_then
 }
 
 #[test]
+fn report_explains_a_wait_that_outlasts_a_change_of_the_settings() {
+    let mut forest = SimulatedForest::new(3);
+    forest.run(HOUR / 2, Outcome::ValidationFails);
+    forest.nodes[0].goal.settings_digest = "other".to_owned();
+
+    let report = forest.state(0).report(&forest.nodes[0].goal, forest.now);
+
+    assert_eq!(report.failure.unwrap().reason.known(), Some(Reason::AcmeOrderPostponed));
+    assert!(report.next_attempt_at > START + HOUR);
+}
+
+#[test]
 fn wrong_clock_causes_neither_a_burst_of_orders_nor_a_long_pause() {
     let goal = AcmeGoal::example(0, 1);
     let wrong_time = START + DAY * 365;

@@ -97,3 +97,14 @@ fn missing_certificate_is_expected_only_during_the_first_minutes() {
     assert!(problem.awaits_first_certificate(state.now));
     assert!(!problem.awaits_first_certificate(state.now + SignedDuration::from_hours(1)));
 }
+
+#[test]
+fn record_of_a_former_node_is_named_with_the_remedy() {
+    let [node, former]: [IpAddr; 2] = [[192, 0, 2, 1].into(), [192, 0, 2, 9].into()];
+    let problem = |found: &[IpAddr]| foreign_address_problem("grove", "a.example.net", found, &[node]);
+
+    let next = problem(&[node, former]).unwrap().remedy.next;
+
+    assert!(next.starts_with("delete the DNS records of a.example.net for 192.0.2.9"), "{next}");
+    assert!(problem(&[node]).is_none() && problem(&[former]).is_none());
+}

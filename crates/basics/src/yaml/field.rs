@@ -207,6 +207,8 @@ impl<'a> ConfigField<'a> {
             Some(YamlValue::Map(_)) => "a mapping",
         };
         let subject = if self.path.is_empty() { "the file " } else { "" };
-        self.problem(format!("{subject}is {actual}"), format!("expected {expected}"))
+        let hint =
+            self.schema["x-mismatch-hint"].as_str().map(|hint| format!("; {hint}")).unwrap_or_default();
+        self.problem(format!("{subject}is {actual}"), format!("expected {expected}{hint}"))
     }
 }

@@ -20,6 +20,9 @@ pub const MAX_ACME_NODES: usize = 16;
 /// Maximum number of host names. A certificate of the profile `shortlived` has up to 25 identifiers, of which the node's
 /// addresses take two.
 const MAX_HOSTNAMES: usize = 23;
+/// The top-level domains that private networks commonly use. No public CA issues certificates for them.
+const PRIVATE_TOP_LEVEL_DOMAINS: [&str; 7] =
+    ["arpa", "home", "internal", "lan", "local", "localhost", "test"];
 
 /// The source of a TLS port's certificate, if it is not the one that NATS clients get.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -121,7 +124,8 @@ fn check_hostnames(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), Conf
 
     let is_private = |hostname: &&String| match hostname.parse::<IpAddr>() {
         Ok(ip) => !NodeAddress::try_from(ip).is_ok_and(|address| address.class().is_public()),
-        Err(_) => !hostname.contains('.'),
+        // Another CA may be a private one.
+        Err(_) => spec.acme.directory.is_none() && has_private_suffix(hostname),
     };
     if let Some(hostname) = hostnames.iter().find(is_private) {
         let message = format!("{hostname} is not public, so `certificate: auto` cannot cover it");
@@ -132,6 +136,10 @@ fn check_hostnames(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), Conf
         ));
     }
     Ok(())
+}
+
+fn has_private_suffix(hostname: &str) -> bool {
+    hostname.rsplit_once('.').is_none_or(|(_, top_level)| PRIVATE_TOP_LEVEL_DOMAINS.contains(&top_level))
 }
 
 #[cfg(test)]
@@ -164,6 +172,8 @@ mod tests {
             (AUTO_PORT, "clients: { hostnames: ['*.example.org'] }", "wildcard"),
             (AUTO_PORT, "clients: { hostnames: [10.0.0.1] }", "10.0.0.1 is not public"),
             (AUTO_PORT, "clients: { hostnames: [grove] }", "grove is not public"),
+            (AUTO_PORT, "clients: { hostnames: [grove.internal] }", "grove.internal is not public"),
+            (AUTO_PORT, "clients: { certificate: auto }", "belongs to an entry of `ports`"),
             (AUTO_PORT, "acme: { directory: 'http://ca.example.org' }", "not an HTTPS URL"),
             (AUTO_PORT, "acme: { roots: root.pem }", "not a list of PEM certificates"),
             (AUTO_PORT, "acme: { roots: '-----BEGIN PRIVATE KEY-----' }", "not a list of PEM certificates"),

@@ -58,6 +58,7 @@ pub struct ClientsSpec {
     pub leafnodes: ListenerSetting,
     /// Your own certificate for `hostnames`. Default: certificates from the forest's CA.
     #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("x-mismatch-hint" = "`certificate: auto` belongs to an entry of `ports`"))]
     pub certificate: Option<CertificateFilesSpec>,
     /// Names or numeric IDs of the Unix users that may connect without a password on a node, besides root and the
     /// engine's user. The ingress server's user never may. Default: every other user.

@@ -57,6 +57,12 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
             &[apply],
         );
     }
+    if document.spec.uses_acme() {
+        let secret = if is_node { "key of its public certificate" } else { "former ACME account key" };
+        let advice = "Its holder can pose as the forest to senders for months, and no command ends that. Delete every \
+                      DNS record that leads to a former node now. To be certain, move the senders to another name.";
+        add(secret, advice, &[&format!("morpheus doctor {forest}")]);
+    }
 
     let clients = document.clients();
     for user in &clients.users {

@@ -1,10 +1,8 @@
 -- The source wraps each request, and Telegram's update is its body.
 function process(input)
   local message = input.body.message
-  if not message.text then
-    -- NimsForest drops the message, and logs an error.
-    return nil
-  end
 
-  return { chat_id = tostring(message.chat.id), text = message.text }
+  -- NimsForest logs an error if a script returns no table, so a sticker or a photo gets a reply too.
+  local text = message.text or message.caption or "(a message without text)"
+  return { chat_id = tostring(message.chat.id), text = text }
 end

@@ -111,7 +111,8 @@ impl WebhookService {
         if runs.serving_pid() != Some(client.pid) {
             return None;
         }
-        Some(DeliveryTarget { server: client.address, webhooks: runs.startup()?.webhook_address? })
+        let webhooks = runs.startup()?.webhook_target(self.settings.nimsforest_webhook_listen())?;
+        Some(DeliveryTarget { server: client.address, webhooks })
     }
 
     /// Listens on the webhook address, and follows changes of the variable that sets it.
@@ -166,8 +167,9 @@ impl WebhookService {
     fn runs_without_webhooks(&self) -> bool {
         let observed = self.observed.borrow();
         let runs = &observed.nimsforest.runs;
+        let assigned = self.settings.nimsforest_webhook_listen();
         runs.serving_pid().is_some()
-            && runs.startup().is_some_and(|startup| startup.webhook_address.is_none())
+            && runs.startup().is_some_and(|startup| startup.webhook_target(assigned).is_none())
     }
 
     /// Returns the address on which this node accepts webhooks, or `None` if NimsForest has no webhook source or the

@@ -27,6 +27,8 @@ pub struct NimsforestStartupState {
     pub runtime_failure: Option<String>,
     /// The first redacted message about a part of `forest.yaml` that does not run, such as a script with a syntax error.
     pub load_error: Option<String>,
+    /// Whether the lines of the start are no longer available, so that the addresses are unknown.
+    pub is_log_lost: bool,
 }
 
 impl NimsforestStartupState {
@@ -35,7 +37,7 @@ impl NimsforestStartupState {
     /// The result for a process is therefore final once it is operational.
     pub fn from_log(log: &RetainedRunLog, adopted: bool) -> Self {
         if adopted && !log.covers_start {
-            return Self { operational: true, ..Self::default() };
+            return Self { operational: true, is_log_lost: true, ..Self::default() };
         }
 
         let operational_at = log.lines.iter().position(|line| line.raw.contains(OPERATIONAL_PATTERN));
@@ -56,7 +58,13 @@ impl NimsforestStartupState {
             webhook_address: address(WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX),
             load_error: find_load_error(lines),
             runtime_failure: line(RUNTIME_FAILURE_MARKER).map(|line| line.redacted.clone()),
+            is_log_lost: false,
         }
+    }
+
+    /// Returns the address to which webhooks are delivered. Without the log, it is the one that NimsForest was `assigned`.
+    pub fn webhook_target(&self, assigned: SocketAddr) -> Option<SocketAddr> {
+        if self.is_log_lost { Some(assigned) } else { self.webhook_address }
     }
 }
 
@@ -109,6 +117,15 @@ mod tests {
         ] {
             assert_eq!(parse(&[line, OPERATIONAL_PATTERN]).load_error.is_some(), is_load_error, "{line}");
         }
+    }
+
+    #[test]
+    fn adopted_process_without_its_start_lines_still_gets_webhooks() {
+        let assigned = "127.0.0.1:8225".parse().unwrap();
+        let log = RetainedRunLog { covers_start: false, ..RetainedRunLog::default() };
+
+        assert_eq!(NimsforestStartupState::from_log(&log, true).webhook_target(assigned), Some(assigned));
+        assert_eq!(parse(&[OPERATIONAL_PATTERN]).webhook_target(assigned), None);
     }
 
     #[test]

@@ -24,6 +24,8 @@ use crate::wait::wait_for_value;
 const HTTP_PORT: u16 = 8081;
 pub(super) const HTTPS_PORT: u16 = 443;
 pub(super) const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which an agent holds a webhook before it refuses it.
+const HOLD_TIMEOUT: Duration = Duration::from_secs(9);
 /// The time for which [`WebhookLoadSender::wait_for_more`] lets webhooks succeed.
 const STEADY_SECONDS: u32 = 3;
 
@@ -129,11 +131,19 @@ impl WebhookLoadStats {
             .collect()
     }
 
-    /// Describes each webhook that got another status or no response, and that did so within `limit`.
+    /// Returns the number of webhooks that got another status or no response.
     #[must_use]
-    pub fn refusals_within(&self, limit: Duration) -> Vec<String> {
+    pub fn refused_count(&self) -> usize {
+        self.webhooks.iter().filter(|webhook| webhook.refusal.is_some()).count()
+    }
+
+    /// Describes each of those, unless it has waited out the hold while its node could not deliver. An overloaded machine
+    /// can cause that, so it is a matter for `BENCH=switchover`.
+    #[must_use]
+    pub fn avoidable_refusals(&self) -> Vec<String> {
         let describe = |webhook: &FinishedWebhook| {
-            let refusal = webhook.refusal.as_ref().filter(|_| webhook.duration < limit)?;
+            let is_avoidable = webhook.duration < HOLD_TIMEOUT || self.was_overtaken(webhook);
+            let refusal = webhook.refusal.as_ref().filter(|_| is_avoidable)?;
             let offset = webhook.sent_at - self.webhooks[0].sent_at;
             Some(format!(
                 "sent to {} at {offset:.1?}, failed after {:.1?}: {refusal}",
@@ -141,6 +151,15 @@ impl WebhookLoadStats {
             ))
         };
         self.webhooks.iter().filter_map(describe).collect()
+    }
+
+    /// Returns whether the node of `held` accepted a later webhook during the first half of the hold.
+    fn was_overtaken(&self, held: &FinishedWebhook) -> bool {
+        let mut later =
+            self.webhooks.iter().filter(|other| other.node == held.node && other.sent_at > held.sent_at);
+        later.any(|other| {
+            other.refusal.is_none() && other.sent_at + other.duration < held.sent_at + HOLD_TIMEOUT / 2
+        })
     }
 
     /// Returns the longest time that a sender waited, whatever the outcome.
@@ -279,5 +298,26 @@ mod tests {
 
         assert_eq!(stats.longest_refusal_window(), Duration::from_secs(3));
         assert_eq!(stats.accepted(), [0, 2, 6]);
+    }
+
+    #[test]
+    fn refusal_after_the_hold_is_avoidable_if_the_node_was_delivering_meanwhile() {
+        let start = Instant::now();
+        let webhook = |sent_after, duration, refusal| FinishedWebhook {
+            number: sent_after,
+            node: Ipv4Addr::LOCALHOST.into(),
+            sent_at: start + Duration::from_secs(sent_after),
+            duration,
+            refusal,
+        };
+        let count_avoidable = |accepted_after| {
+            let webhooks = vec![
+                webhook(0, HOLD_TIMEOUT, Some(String::new())),
+                webhook(accepted_after, Duration::ZERO, None),
+            ];
+            WebhookLoadStats { webhooks }.avoidable_refusals().len()
+        };
+
+        assert_eq!([2, 10].map(count_avoidable), [1, 0]);
     }
 }

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Range;
-use std::time::Duration;
 
 use forest_tests::application_probe::SINGLE_STREAM;
 use forest_tests::certificate::{CERTIFICATE_FILE, ExternalCa};
@@ -22,9 +21,6 @@ use super::commands::fail_over_and_replace_the_active_node;
 use super::deploy::{changes, wait_until_in_soil};
 use super::external::node_with_role;
 use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
-
-/// The time for which an agent holds a webhook before it refuses it.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(9);
 
 pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Journey) {
     let forest = &journey.forest;
@@ -197,8 +193,7 @@ pub(super) fn assert_every_webhook_runs_once(forest: &JourneyForest, sender: Web
         stats.slowest_request()
     );
 
-    // An overloaded machine can outlast the hold. `BENCH=switchover` measures how long it really takes.
-    let refusals = stats.refusals_within(HOLD_TIMEOUT);
+    let refusals = stats.avoidable_refusals();
     assert!(refusals.is_empty(), "{} webhooks were refused: {refusals:#?}", refusals.len());
     wait_until_in_soil(forest, &accepted);
 

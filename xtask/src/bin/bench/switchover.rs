@@ -36,7 +36,7 @@ impl SwitchoverImpact {
         Self {
             slowest_request: stats.slowest_request(),
             longest_refusal_window: stats.longest_refusal_window(),
-            refused_count: stats.refusals_within(Duration::MAX).len(),
+            refused_count: stats.refused_count(),
         }
     }
 

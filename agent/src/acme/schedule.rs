@@ -122,7 +122,7 @@ impl AcmeState {
         ];
         let earliest = limits.into_iter().flatten().max().unwrap_or(Timestamp::UNIX_EPOCH);
 
-        // The operator waits for a first order, and has just been shown that it needs port 80.
+        // A first order skips the slots, because `apply` is waiting for it and a slot can be hours away.
         let is_first_order = self.matching_certificate(goal).is_none() && self.failed_validation_at.is_none();
         if goal.node_count <= FAILED_VALIDATIONS_PER_HOUR || is_first_order {
             return earliest;

@@ -37,9 +37,25 @@ impl HttpResponse {
 /// # Errors
 /// Fails if the connection fails, the server sends nothing for a minute, or the response is malformed.
 pub fn get(address: SocketAddr, path: &str) -> io::Result<HttpResponse> {
+    send(address, &format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n"))
+}
+
+/// Sends `POST path` with `body` to `address` and returns the response.
+///
+/// # Errors
+/// Fails like [`get`].
+pub fn post(address: SocketAddr, path: &str, body: &str) -> io::Result<HttpResponse> {
+    let length = body.len();
+    send(
+        address,
+        &format!("POST {path} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}"),
+    )
+}
+
+fn send(address: SocketAddr, request: &str) -> io::Result<HttpResponse> {
     let mut stream = TcpStream::connect_timeout(&address, IO_TIMEOUT)?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
-    write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
+    stream.write_all(request.as_bytes())?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, format!("malformed HTTP response: {text}"));

@@ -86,7 +86,7 @@ fn details(report: &HealthReport) -> String {
     }
 
     if report.status != HealthStatus::Pass && !report.engine.log_tail.is_empty() {
-        text.push_str("\n\nlast lines of the engine's log:\n");
+        text.push_str("\n\nlast lines of the engine's log, which can contain text from clients:\n");
         text.push_str(
             &report.engine.log_tail.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"),
         );

@@ -10,7 +10,7 @@ use crate::node::ObservedEngine;
 use crate::node::nimsforest::runs::NimsforestRunHistory;
 use crate::node::nimsforest::startup::NimsforestStartupState;
 use crate::servers::engine::Engine;
-use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit};
+use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit, explain_exit_after_start};
 
 /// Records the starts and exits of the `configured` engine's application in `runs`. `status` must already be merged
 /// into `engine`. Returns whether the current run has changed.
@@ -34,7 +34,7 @@ pub fn track_runs(
     let previous = runs.clone();
     let is_stopping = matches!(status.phase, ChildProcessPhase::Stopping { .. });
     if previous.pid().is_some() && previous.pid() != nimsforest_pid && !is_stopping {
-        runs.record_exit(status.last_exit.as_ref(), diagnose_last_exit(configured, status), now);
+        runs.record_exit(status.last_exit.as_ref(), diagnose_last_exit(&previous, configured, status), now);
     }
 
     if let Some(pid) = nimsforest_pid {
@@ -48,13 +48,21 @@ pub fn track_runs(
     *runs != previous
 }
 
-/// Diagnoses the last exit of `program` from its exit status and final log lines.
-fn diagnose_last_exit(program: &dyn Engine, status: &ChildProcessStatus) -> Fault {
-    explain_exit(&EngineExitEvidence {
+/// Diagnoses the exit of the current run in `runs` from its exit status and final log lines.
+fn diagnose_last_exit(
+    runs: &NimsforestRunHistory,
+    program: &dyn Engine,
+    status: &ChildProcessStatus,
+) -> Fault {
+    let evidence = EngineExitEvidence {
         program,
         exit: status.last_exit.as_ref(),
         log_tail: &status.exit_log_tail,
         spawn_failure: None,
         port_owner: None,
-    })
+    };
+    if runs.startup().is_some_and(|startup| startup.operational) {
+        return explain_exit_after_start(&evidence);
+    }
+    explain_exit(&evidence)
 }

@@ -125,7 +125,7 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 
 fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let status = inputs.engine;
-    let log_warning = configured_engine(inputs.settings).find_warning(&status.run_log.lines);
+    let nimsforest = &inputs.observed.nimsforest;
 
     // The engine keeps running, but the steps that it depends on may have failed since it started.
     let steps = [
@@ -135,21 +135,21 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         ReconcileStepName::Binaries,
         ReconcileStepName::Engine,
     ];
-    let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
-    let warning = || {
-        let nimsforest = &inputs.observed.nimsforest;
-        first_by_severity([
-            inputs.observed.panic.clone(),
-            nimsforest.work.loss_fault(),
-            log_flood_fault(status),
-            nimsforest.runs.unrecognized_version_fault(),
-            log_warning,
-            nimsforest::no_failover_fault(inputs),
-            nimsforest.webhooks.listen_fault(),
-        ])
-    };
+    let dependency_fault = steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
 
-    hang_fault(inputs).or_else(|| inputs.log_error.cloned()).or_else(dependency_fault).or_else(warning)
+    first_by_severity([
+        hang_fault(inputs),
+        inputs.log_error.cloned(),
+        dependency_fault,
+        inputs.observed.panic.clone(),
+        nimsforest.work.loss_fault(),
+        configured_engine(inputs.settings).find_warning(&status.run_log.lines),
+        log_flood_fault(status),
+        nimsforest.runs.unrecognized_version_fault(),
+        nimsforest.runs.startup().and_then(|startup| startup.fault.clone()),
+        nimsforest::no_failover_fault(inputs),
+        nimsforest.webhooks.listen_fault(),
+    ])
 }
 
 /// Returns why the engine is not running.

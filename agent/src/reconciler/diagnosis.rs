@@ -8,7 +8,9 @@ use forest_host::supervisor::{ChildProcessPhase, ChildProcessStatus, SpawnError,
 use tokio::task::JoinSet;
 
 use crate::reconciler::crash_cause::LastEngineCrashCause;
-use crate::servers::engine::diagnose::{EngineExitEvidence, explain_exit, find_address_in_use};
+use crate::servers::engine::diagnose::{
+    EngineExitEvidence, explain_exit, explain_exit_after_start, find_address_in_use,
+};
 use crate::servers::engine::{Engine, ports};
 
 /// Owner of the diagnosis of an engine that is not running. It may scan `/proc` for the owner of a port, which blocks,
@@ -37,15 +39,22 @@ impl EngineExitDiagnoser {
         self.fault.as_ref().is_some_and(|fault| reasons.contains(&fault.reason))
     }
 
-    /// Clears the diagnosis if the engine is running, and starts a new one if it has exited.
-    pub(super) fn record_status(&mut self, program: &'static dyn Engine, status: ChildProcessStatus) {
+    /// Clears the diagnosis if the engine is running, and starts a new one if it has exited. `was_operational` is
+    /// true if the last process was a NimsForest that had finished its start.
+    pub(super) fn record_status(
+        &mut self,
+        program: &'static dyn Engine,
+        status: ChildProcessStatus,
+        was_operational: bool,
+    ) {
         if status.pid().is_some() {
             self.fault = None;
         } else if status.phase != ChildProcessPhase::Starting {
             // A starting process is being replaced, or its exit was already diagnosed. One that cannot be restarted
             // enters backoff instead.
-            self.jobs
-                .spawn_blocking(move || DiagnosisJobResult::Diagnosed(explain_downtime(program, &status)));
+            self.jobs.spawn_blocking(move || {
+                DiagnosisJobResult::Diagnosed(explain_downtime(program, &status, was_operational))
+            });
         }
     }
 
@@ -78,7 +87,11 @@ impl EngineExitDiagnoser {
 
 /// Returns why the engine is not running, based on its spawn error, exit status and log tail. Returns `None` unless it
 /// is waiting to start after an exit or a failed spawn.
-fn explain_downtime(program: &dyn Engine, status: &ChildProcessStatus) -> Option<Fault> {
+fn explain_downtime(
+    program: &dyn Engine,
+    status: &ChildProcessStatus,
+    was_operational: bool,
+) -> Option<Fault> {
     let is_waiting = matches!(status.phase, ChildProcessPhase::Backoff | ChildProcessPhase::Starting);
     if !is_waiting || (status.last_exit.is_none() && status.spawn_error.is_none()) {
         return None;
@@ -107,13 +120,14 @@ fn explain_downtime(program: &dyn Engine, status: &ChildProcessStatus) -> Option
         (reason, err.message.as_str())
     });
     let exit = status.last_exit.as_ref();
-    let fault = explain_exit(&EngineExitEvidence {
+    let evidence = EngineExitEvidence {
         program,
         exit,
         log_tail: &status.log_tail,
         spawn_failure,
         port_owner: port_owner.as_ref(),
-    });
+    };
+    let fault = if was_operational { explain_exit_after_start(&evidence) } else { explain_exit(&evidence) };
 
     if status.crash_loop && fault.reason == Reason::EngineExited {
         let message = format!("the engine is crash-looping and restarts with backoff; {}", fault.message);
@@ -144,6 +158,6 @@ mod tests {
             ..ChildProcessStatus::default()
         };
 
-        assert_eq!(explain_downtime(&NatsServerEngine, &status), Some(refusal));
+        assert_eq!(explain_downtime(&NatsServerEngine, &status, false), Some(refusal));
     }
 }

@@ -130,7 +130,8 @@ impl StoreErrorHintTracker {
 
     /// Returns a warning if the server itself has recently reported a store error, whether or not it is confirmed.
     pub(super) fn warning(&self, now: Instant) -> Option<Fault> {
-        Some(Fault::new(Reason::StoreErrorLogged, self.own_error.recent(now)?.fault.message.clone()))
+        let message = format!("a log line suggests that {}", self.own_error.recent(now)?.fault.message);
+        Some(Fault::new(Reason::StoreErrorLogged, message))
     }
 }
 

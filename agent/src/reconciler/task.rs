@@ -502,7 +502,9 @@ impl Reconciler {
         }
 
         self.publisher.record_server_status(ReconcileStepName::Engine, &status);
-        self.diagnoser.record_status(program, status);
+        let was_operational =
+            program.properties().has_standby_server && self.observed.nimsforest.runs.was_last_run_operational;
+        self.diagnoser.record_status(program, status, was_operational);
     }
 
     fn handle_witness_status(&mut self) {

@@ -20,6 +20,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use crate::config::AgentSettings;
 use crate::servers::engine::config_files::{self, write_for_user};
+use crate::servers::engine::diagnose::quote_log_line;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::log_cursor::LogCursor;
 use crate::servers::engine::tls_files::ServerTlsFiles;
@@ -243,7 +244,8 @@ async fn reload_server(pid: u32, log: &Path, monitor: Option<SocketAddr>) -> Res
             "nats-server (pid {pid}) did not confirm the reload within {seconds} s"
         )));
     };
-    let message = format!("nats-server (pid {pid}) rejected the new configuration: {cause}");
+    let message =
+        format!("nats-server (pid {pid}) rejected the new configuration; {}", quote_log_line(&cause));
     let public = Reason::EngineReloadRefused.meaning().trim();
     Err(Fault::new(Reason::EngineReloadRefused, message).with_public_message(public))
 }

@@ -280,7 +280,8 @@ reasons! {
     DiskFull = "disk_full",
         "delete files outside the store or enlarge the disk, and the server starts by itself; to trim its streams \
          instead, pause their publishers and run `forest-agent restart --ignore-full-disk`";
-    /// The engine has logged a store error that no probe confirms, so the agent does not restart it.
+    /// The engine has logged a store error that no probe confirms, so the agent does not restart it. With NimsForest, a sender
+    /// can cause such a line. The warning ends five minutes after the last one.
     StoreErrorLogged = "store_error_logged",
         "check the engine's log and its disk; if a stream accepts no messages, run `forest-agent restart`";
     /// The engine does not start, because its snapshot of the JetStream meta group is damaged. The streams' files
@@ -492,10 +493,14 @@ reasons! {
     /// NimsForest found only loopback addresses.
     NimsforestNoAddress = "nimsforest_no_address", "give this machine an IPv6 address";
 
-    /// NimsForest is running, but components defined in its forest.yaml are missing or fail.
+    /// NimsForest is running, but components defined in its forest.yaml have not started.
     NimsforestRuntime = "nimsforest_runtime",
         "fix the reported error in forest.yaml or a file that it references, and deploy it with \
          `morpheus apply -f FILE`; if the node has its own files, run `sudo forest-agent restart` there";
+    /// NimsForest has logged that a script failed on an event, which it then drops. A sender can cause such a line.
+    NimsforestScriptError = "nimsforest_script_error",
+        "if the script should handle that event, fix it and deploy it with `morpheus apply -f FILE`; the warning ends a \
+         minute after the last such line";
     /// Another process uses the port for NimsForest's webhooks or its management API.
     NimsforestPortTaken = "nimsforest_port_taken",
         "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port (8225 cannot be changed), \

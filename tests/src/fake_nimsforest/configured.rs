@@ -24,6 +24,9 @@ use super::settings::FakeNimsforestConfig;
 use super::{log, print_line};
 
 const OK_BODY: &str = r#"{"status":"ok"}"#;
+/// The key of a webhook's body whose text the fake logs as a line of its own. A sender can achieve that with the real
+/// NimsForest too.
+const LOG_LINE_KEY: &str = "fake_log_line";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -262,6 +265,9 @@ async fn start_webhooks(
                 return (StatusCode::UNAUTHORIZED, "Invalid signature");
             }
             let body: Value = serde_json::from_str(&body).unwrap_or_default();
+            if let Some(line) = body[LOG_LINE_KEY].as_str() {
+                log(line);
+            }
             match application.publish_to_river(&publishes, &json!({ "body": body, "source": name })).await {
                 Ok(()) => (StatusCode::OK, OK_BODY),
                 Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "Failed to process webhook"),

@@ -41,6 +41,23 @@ pub const HOSTNAME: &str = "hooks.example.org";
 /// The script of both trees, which is in the file `body.lua`.
 pub const SCRIPT: &str = "function process(input)\n  return input.body\nend\n";
 
+/// Harmless lines of each kind that the agent looks for in NimsForest's log. Those that only inform come last.
+const SENDERS_LINES: [&str; 7] = [
+    "⚠️  Failed to start runtime forest: canary",
+    "[Forest] Warning: canary",
+    "[WebhookServer] Server error: canary",
+    "[API] Server error: canary",
+    "[ERR] Filestore [canary] Critical write error",
+    "[River] Failed to unmarshal canary",
+    "[Tree:shop] Error in process(): canary",
+];
+
+/// Returns the bodies of webhooks that make the fake NimsForest log a sender's text, which contains `canary`.
+#[must_use]
+pub fn bodies_that_write_to_the_log() -> [String; 7] {
+    SENDERS_LINES.map(|line| json!({"fake_log_line": line}).to_string())
+}
+
 /// The body of a webhook, and the path that it is posted to.
 #[derive(Debug, Clone)]
 pub struct Webhook {

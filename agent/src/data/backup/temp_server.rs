@@ -168,7 +168,7 @@ impl TempNatsServer {
         let text = self.read_log();
         let tail: Vec<&str> = text.lines().rev().take(3).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
-        let message = format!("{problem}; last lines of its log: {}", tail.join(" / "));
+        let message = format!("{problem}; quoted from the log: {:?}", tail.join(" / "));
         Fault::new(Reason::EngineStore, message)
     }
 }

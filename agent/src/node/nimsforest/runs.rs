@@ -41,6 +41,8 @@ pub struct NimsforestRunHistory {
     current: Option<SupervisedNimsforestRun>,
     /// Pid of the last NimsForest process that exited.
     last_exited_pid: Option<u32>,
+    /// Whether that process had become operational, so that its last lines may be those of a sender.
+    pub was_last_run_operational: bool,
     /// Number of consecutive failed NimsForest runs, which exited with an error or stopped before becoming ready.
     /// SIGKILL does not count.
     pub failures: u32,
@@ -90,7 +92,7 @@ impl NimsforestRunHistory {
         Some(NimsforestStartResult { error })
     }
 
-    /// Returns the log line that reports a partial start, if the current process should be restarted because of it.
+    /// Quotes the log line that reports a partial start, if the current process should be restarted because of it.
     pub fn partial_start_to_retry(&self) -> Option<&str> {
         if self.partial_starts >= MAX_PARTIAL_START_RETRIES {
             return None;
@@ -172,6 +174,7 @@ impl NimsforestRunHistory {
     pub fn record_exit(&mut self, exit: Option<&LastEngineExit>, fault: Fault, now: Instant) {
         let Some(run) = self.current.take() else { return };
         self.last_exited_pid = Some(run.pid);
+        self.was_last_run_operational = run.startup.operational;
         if run.startup.runtime_failure.is_some() {
             self.partial_starts = self.partial_starts.saturating_add(1);
         }
@@ -231,7 +234,7 @@ impl SupervisedNimsforestRun {
     fn not_ready_cause(&self) -> Option<String> {
         match (&self.startup, &self.health) {
             (NimsforestStartupState { runtime_failure: Some(line), .. }, _) => {
-                Some(format!("the runtime configured in forest.yaml failed to start: {line}"))
+                Some(format!("the runtime configured in forest.yaml failed to start; {line}"))
             }
             (NimsforestStartupState { operational: false, .. }, _) => {
                 Some("the NimsForest application is not fully operational yet".to_owned())

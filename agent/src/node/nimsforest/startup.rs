@@ -3,11 +3,12 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use forest_basics::fault::Fault;
 use forest_host::supervisor::RetainedRunLog;
 
 use crate::servers::engine::nimsforest::log_patterns::{
     API_ADDRESS_PATTERN, API_ERROR_PREFIX, OPERATIONAL_PATTERN, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX,
-    find_load_error,
+    find_load_error, find_startup_fault, quote_message,
 };
 
 /// Text that NimsForest logs if the runtime configured in `forest.yaml` fails to start. NimsForest keeps running and
@@ -23,10 +24,12 @@ pub struct NimsforestStartupState {
     pub api_address: Option<SocketAddr>,
     /// Address on which NimsForest listens for webhooks, if it does.
     pub webhook_address: Option<SocketAddr>,
-    /// The redacted log line that reports that the NimsForest runtime configured in `forest.yaml` failed to start.
+    /// A quotation of the log line that reports that the NimsForest runtime configured in `forest.yaml` failed to start.
     pub runtime_failure: Option<String>,
-    /// The first redacted message about a part of `forest.yaml` that does not run, such as a script with a syntax error.
+    /// A quotation of the first message about a part of `forest.yaml` that does not run, such as a broken script.
     pub load_error: Option<String>,
+    /// The most severe problem that NimsForest has logged during its start, and keeps running with.
+    pub fault: Option<Fault>,
     /// Whether the lines of the start are no longer available, so that the addresses are unknown.
     pub is_log_lost: bool,
 }
@@ -57,7 +60,8 @@ impl NimsforestStartupState {
             api_address: address(API_ADDRESS_PATTERN, API_ERROR_PREFIX),
             webhook_address: address(WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX),
             load_error: find_load_error(lines),
-            runtime_failure: line(RUNTIME_FAILURE_MARKER).map(|line| line.redacted.clone()),
+            runtime_failure: line(RUNTIME_FAILURE_MARKER).map(quote_message),
+            fault: find_startup_fault(lines),
             is_log_lost: false,
         }
     }
@@ -101,7 +105,7 @@ mod tests {
         }
         let startup = NimsforestStartupState::from_log(&log, false);
         assert!(startup.operational && startup.api_address.is_some());
-        assert_eq!(startup.runtime_failure.as_deref(), Some("***"));
+        assert_eq!(startup.runtime_failure.as_deref(), Some("quoted from the log: \"***\""));
     }
 
     #[test]
@@ -116,6 +120,19 @@ mod tests {
             ("[Tree:orders] Error in process(): [Forest] Warning: from a client", false),
         ] {
             assert_eq!(parse(&[line, OPERATIONAL_PATTERN]).load_error.is_some(), is_load_error, "{line}");
+        }
+    }
+
+    #[test]
+    fn lines_after_the_start_change_nothing() {
+        for line in [
+            "⚠️  Failed to start runtime forest: canary",
+            "[Forest] Warning: canary",
+            "[WebhookServer] Server error: canary",
+            "[API] Server error: canary",
+        ] {
+            assert!(parse(&[line, OPERATIONAL_PATTERN]).fault.is_some(), "{line}");
+            assert_eq!(parse(&[OPERATIONAL_PATTERN, line]), parse(&[OPERATIONAL_PATTERN]), "{line}");
         }
     }
 
@@ -150,7 +167,7 @@ mod tests {
             parse(&["2026/12/17 22:40:09 ⚠️  Failed to start runtime forest: nats: timeout", up]);
         assert!(
             partly_failed.operational
-                && partly_failed.runtime_failure.is_some_and(|line| line.ends_with("nats: timeout"))
+                && partly_failed.runtime_failure.is_some_and(|line| line.contains("nats: timeout"))
         );
         assert!(
             NimsforestStartupState::from_log(&RetainedRunLog::default(), true).operational,

@@ -40,6 +40,7 @@ use crate::node::{
 use crate::reconciler::steps::{
     ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
 };
+use crate::servers::engine::diagnose::quote_log_line;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::nimsforest::client_port;
@@ -299,7 +300,7 @@ impl IngressServerReconcileStep {
 
         let log = StateFileKind::Logs.path(&self.settings).join("ingress.log");
         let last_error = last_logged_error(&log)
-            .map(|last_error| format!("; last logged error: {last_error}"))
+            .map(|last_error| format!("; {}", quote_log_line(&last_error)))
             .unwrap_or_default();
         let message = format!("the external listener is not accepting clients at {address}{last_error}");
         Err(ingress_fault(&message).with_remedy(format!("check the log {}", log.display())))

@@ -124,7 +124,7 @@ pub trait Engine: fmt::Debug + Sync {
     /// Returns the groups of rules that explain a failure from this program's log, most informative first.
     fn diagnosis_rules(&self) -> &'static [&'static [EngineLogDiagnosisRule]];
 
-    /// Returns the most severe problem that this program has logged without exiting. `retained_lines` are the lines of
+    /// Returns the most severe advisory warning that this program has logged. `retained_lines` are the lines of
     /// its current run that `classify_line` marks as significant.
     fn find_warning(&self, retained_lines: &[RetainedLogLine]) -> Option<Fault>;
 }

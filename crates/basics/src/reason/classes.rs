@@ -66,6 +66,10 @@ impl Reason {
                 | Self::PeersIgnored
                 | Self::NimsforestNoKey
                 | Self::NimsforestUntestedVersion
+                // Only a log line shows these, and a client or a sender can cause one.
+                | Self::StoreErrorLogged
+                | Self::NimsforestScriptError
+                | Self::NimsforestUndecodableMessage
                 // The agent recovers by itself, and only an upgrade ends a panic that recurs.
                 | Self::AgentPanicked
                 // The loss is in the past, and neither waiting nor a rollback would undo it.

@@ -9,9 +9,9 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::error::next_step;
-use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil};
+use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil, shop};
 use forest_tests::wait::{wait_for_value, wait_until};
-use forest_tests::{nats, nimsforest};
+use forest_tests::{http, nats, nimsforest};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
@@ -29,6 +29,8 @@ const USER_KEYS: &str = "users: { probe: { unrestricted: true } }";
 const BROKEN_SCRIPT: &str = "function process(input\n";
 const WEBHOOK_SOURCE: &str =
     "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop } }\n";
+/// The port on which the agent takes webhooks by default.
+const WEBHOOK_PORT: u16 = 8081;
 /// The port on which NimsForest takes webhooks from its agent.
 const INTERNAL_WEBHOOK_PORT: u16 = 8225;
 /// Time after which an order that got no result is sent again.
@@ -97,6 +99,34 @@ pub(super) fn files_that_do_not_work_are_rolled_back(journey: &mut Journey) {
     forest.run("export grove --dir exported").assert_exit_code(2);
 
     assert_taken_webhook_port_is_rolled_back(forest);
+    assert_text_of_a_sender_causes_no_rollback(forest);
+    // The warnings that those lines have caused would last for minutes.
+    forest.run_ok("node restart grove --timeout 5m");
+}
+
+/// The forest must be local, so that the test can reach its webhook port.
+fn assert_text_of_a_sender_causes_no_rollback(forest: &JourneyForest) {
+    let version = running_version(forest);
+    write_file(forest, FOREST_YAML_PATH, &[WEBHOOK_SOURCE, FOREST_YAML].concat());
+    write_file(forest, SCRIPT_PATH, &script(version + 1));
+    let mut apply = forest.apply_command(ENGINE_KEYS);
+
+    let mut accepted = 0;
+    let output = std::thread::scope(|scope| {
+        let deployment = scope.spawn(|| run_command(&mut apply));
+        wait_until("the deployment has ended", || {
+            for body in shop::bodies_that_write_to_the_log() {
+                let response = http::post((Ipv4Addr::LOCALHOST, WEBHOOK_PORT).into(), "/shop", &body);
+                accepted += usize::from(response.is_ok_and(|response| response.code == 200));
+            }
+            deployment.is_finished().then_some(())
+        });
+        deployment.join().unwrap()
+    });
+
+    output.assert_exit_code(0);
+    assert!(accepted > 0, "no webhook has reached NimsForest during the deployment");
+    assert_eq!(running_version(forest), version + 1);
 }
 
 /// The forest must be local, so that it shares its ports with the test.

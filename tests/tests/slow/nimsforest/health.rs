@@ -4,7 +4,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 
 use forest_tests::client::publish_with_retry;
-use forest_tests::nimsforest::{self, NimsforestFixture, NimsforestLoadPublisher, engine_log};
+use forest_tests::nimsforest::{self, NimsforestFixture, NimsforestLoadPublisher, engine_log, shop};
 use forest_tests::node::Node;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{executables, nats};
@@ -67,6 +67,22 @@ fn problems_of_a_running_nimsforest_are_warnings() {
     missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging(&forest);
     polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted(&forest);
     write_that_times_out_is_dropped_and_reported(&forest);
+    if nimsforest::is_fake() {
+        text_of_a_sender_only_informs_and_is_marked_as_a_quotation(&forest);
+    }
+}
+
+fn text_of_a_sender_only_informs_and_is_marked_as_a_quotation(forest: &NimsforestFixture) {
+    let node = &forest.nodes[0];
+    let pid = node.engine_pid();
+
+    for body in shop::bodies_that_write_to_the_log() {
+        assert_eq!(post_webhook(forest, 1, &body, WEBHOOK_SECRET), "200");
+    }
+
+    wait_for_warning(node, "store_error_logged", "quoted from the log: \"Filestore [canary]");
+    assert_eq!(forest.get_json(1, 8223, "/readyz")["status"], "pass");
+    assert_eq!(node.engine_pid(), pid);
 }
 
 fn write_that_times_out_is_dropped_and_reported(forest: &NimsforestFixture) {

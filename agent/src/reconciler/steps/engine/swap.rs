@@ -71,7 +71,7 @@ pub(super) fn next_action(
     let fault = |message: &str| Fault::new(Reason::NimsforestPreparingStore, message);
     if runs.pid() == Some(pid) {
         let cause = match runs.partial_start_to_retry() {
-            Some(line) => line.to_owned(),
+            Some(quotation) => format!("its start was incomplete; {quotation}"),
             None if runs.startup()?.operational || runs.uptime(now) < STARTUP_TIMEOUT => return None,
             None => format!("NimsForest is not fully operational after {} s", STARTUP_TIMEOUT.as_secs()),
         };

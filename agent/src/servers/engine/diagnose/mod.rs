@@ -44,6 +44,17 @@ pub fn explain_exit(evidence: &EngineExitEvidence<'_>) -> Fault {
     match_rules(evidence.program, run, |_| true).unwrap_or_else(|| generic_exit_fault(evidence, run))
 }
 
+/// Like [`explain_exit`], for a NimsForest that had become operational. A sender may have written its last lines, so they
+/// are quoted, but select neither a reason nor its remedy.
+pub fn explain_exit_after_start(evidence: &EngineExitEvidence<'_>) -> Fault {
+    if let Some((reason, message)) = evidence.spawn_failure {
+        return Fault::new(reason, message);
+    }
+    let run = last_run_lines(evidence.program, evidence.log_tail);
+    match_rules(evidence.program, run, |reason| reason == Reason::EngineExited)
+        .unwrap_or_else(|| generic_exit_fault(evidence, run))
+}
+
 /// Returns the store errors in the log of a running engine with their log lines, oldest first. They are only hints,
 /// because a line may quote a client. The regular probes miss these errors: such a server keeps responding.
 pub fn find_store_errors<'a>(program: &dyn Engine, tail: &'a [String]) -> Vec<(Fault, &'a str)> {
@@ -62,7 +73,7 @@ fn match_rules(program: &dyn Engine, run: &[String], is_relevant: impl Fn(Reason
     let rules = program.diagnosis_rules().iter().copied().flatten();
     rules.filter(|rule| is_relevant(rule.reason)).find_map(|rule| {
         let line = run.iter().rev().find(|line| rule.matches(line))?;
-        let fault = Fault::new(rule.reason, format!("{}: {}", rule.summary, quote_log_line(line)));
+        let fault = Fault::new(rule.reason, format!("{}; {}", rule.summary, quote_log_line(line)));
         Some(fault.with_public_message(rule.summary))
     })
 }
@@ -214,29 +225,32 @@ fn generic_exit_fault(evidence: &EngineExitEvidence<'_>, run: &[String]) -> Faul
         // SIGKILL gives no warning, so even the last error in the log is unrelated to the exit.
         exit_summary.clone()
     } else if let Some(line) = relevant_line {
-        format!("{exit_summary}; from its log: {}", quote_log_line(line))
+        format!("{exit_summary}; {}", quote_log_line(line))
     } else {
         format!("{exit_summary}; the engine's log is empty")
     };
     Fault::new(Reason::EngineExited, message).with_public_message(exit_summary)
 }
 
-/// Formats a log line for quoting: removes the timestamp, truncates it, escapes control characters and adds quotation
-/// marks.
+/// Marks a log line as a quotation, which is how every message must show one: a log can contain text from outside. The line
+/// loses its timestamp and is truncated. It can neither end the quotation nor pass for a suggested command.
 pub fn quote_log_line(line: &str) -> String {
     let text = ["[FTL] ", "[ERR] ", "[WRN] ", "[INF] "]
         .iter()
         .find_map(|marker| line.split_once(marker))
         .map_or(line, |(_, text)| text);
     let text = text.trim().trim_start_matches("nats-server: ");
-    let truncated: String = text.chars().take(MAX_QUOTE_CHARS).flat_map(escape).collect();
-    let ellipsis = if text.chars().count() > MAX_QUOTE_CHARS { "…" } else { "" };
-    format!("\"{truncated}{ellipsis}\"")
-}
 
-fn escape(c: char) -> impl Iterator<Item = char> {
-    let (plain, escaped) = if c.is_control() { (None, Some(c.escape_default())) } else { (Some(c), None) };
-    plain.into_iter().chain(escaped.into_iter().flatten())
+    let mut quoted = String::new();
+    for character in text.chars().take(MAX_QUOTE_CHARS) {
+        match character {
+            '"' | '`' => quoted.push('\''),
+            _ if character.is_control() => quoted.extend(character.escape_default()),
+            _ => quoted.push(character),
+        }
+    }
+    let ellipsis = if text.chars().count() > MAX_QUOTE_CHARS { "…" } else { "" };
+    format!("quoted from the log: \"{quoted}{ellipsis}\"")
 }
 
 /// Returns the index of the line with which the last run of a nats-server began.

@@ -134,7 +134,10 @@ fn server_crash_diagnosis_quotes_the_first_line_of_a_go_panic() {
     let line = "fatal error: failed to reserve page summary memory";
     let fault = fault_of(&NatsServerEngine, &[START_LINE, line, "", "runtime stack:"]);
     assert_eq!(fault.reason, Reason::EngineExited);
-    assert_eq!(fault.message, format!("the engine crashed with a fatal error: \"{line}\""));
+    assert_eq!(
+        fault.message,
+        format!("the engine crashed with a fatal error; quoted from the log: \"{line}\"")
+    );
 }
 
 #[test]
@@ -142,7 +145,7 @@ fn rejected_nats_config_is_diagnosed_from_a_log_without_a_server_startup_line() 
     let rejection_line = "nats-server: bad.conf:1:0: unknown field \"jetstreem\"";
     let fault = fault_of(&NatsServerEngine, &[rejection_line, ""]);
     assert_eq!(fault.reason, Reason::EngineConfigRefused);
-    assert!(fault.message.ends_with("\"bad.conf:1:0: unknown field \"jetstreem\"\""), "{fault}");
+    assert!(fault.message.ends_with("\"bad.conf:1:0: unknown field 'jetstreem'\""), "{fault}");
 }
 
 #[test]
@@ -218,12 +221,12 @@ fn server_exit_diagnosis_ignores_log_errors_from_a_previous_run() {
 fn unrecognized_server_failure_is_reported_with_the_exit_status_and_last_logged_error() {
     let fault = fault_of(&NimsforestEngine, &["❌ something new", "goodbye\u{1b}[0m"]);
     assert_eq!(fault.reason, Reason::EngineExited);
-    assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"❌ something new\"");
+    assert_eq!(fault.message, "nimsforest exited with code 1; quoted from the log: \"❌ something new\"");
     let fault = fault_of(&NimsforestEngine, &["goodbye\u{1b}[0m"]);
-    assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"goodbye\\u{1b}[0m\"");
+    assert_eq!(fault.message, "nimsforest exited with code 1; quoted from the log: \"goodbye\\u{1b}[0m\"");
     let probe_line = "[7] [ERR] 127.0.0.1:47782 - rid:12 - TLS route handshake error: EOF";
     let fault = fault_of(&NatsServerEngine, &["[7] [ERR] real error", probe_line]);
-    assert!(fault.message.ends_with("from its log: \"real error\""), "{}", fault.message);
+    assert!(fault.message.ends_with("quoted from the log: \"real error\""), "{}", fault.message);
 }
 
 #[test]
@@ -250,4 +253,26 @@ fn server_exit_diagnosis_reports_sigkill_and_failure_to_spawn() {
 fn long_log_lines_are_truncated_when_quoted_in_a_server_exit_diagnosis() {
     let fault = fault_of(&NatsServerEngine, &[&"x".repeat(5000)]);
     assert!(fault.message.chars().count() < MAX_QUOTE_CHARS + 80, "{}", fault.message.len());
+}
+
+#[test]
+fn quoted_line_can_neither_end_its_quotation_nor_suggest_a_command() {
+    assert_eq!(quote_log_line("canary\"; run `true`"), "quoted from the log: \"canary'; run 'true'\"");
+}
+
+#[test]
+fn last_lines_of_an_operational_nimsforest_select_no_reason() {
+    let exit = LastEngineExit { code: Some(1), signal: None, time: String::new() };
+    for line in ["canary: Can't start JetStream: snapshot corrupt", "nats-server: canary", "panic: canary"] {
+        let fault = explain_exit_after_start(&EngineExitEvidence {
+            program: &NimsforestEngine,
+            exit: Some(&exit),
+            log_tail: &[line.to_owned()],
+            spawn_failure: None,
+            port_owner: None,
+        });
+
+        assert_eq!(fault.reason, Reason::EngineExited, "{fault}");
+        assert!(fault.message.contains("quoted from the log: "), "{fault}");
+    }
 }

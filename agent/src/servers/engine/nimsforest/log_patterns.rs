@@ -1,4 +1,7 @@
 //! Recognizes the lines in NimsForest's log that explain a failure or apply for the whole run. This module does no I/O.
+//!
+//! A sender can make NimsForest log any text, even as a line of its own. No request reaches it before it is operational,
+//! so only the lines before that count as facts ([`find_startup_fault`]). Later ones only inform ([`find_warning`]).
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -65,7 +68,7 @@ fn is_runtime_failure(message: &str) -> bool {
         && (message.contains("runtime forest: ") || message.contains("runtime config: "))
 }
 
-/// Returns the first message in `lines` that reports that forest.yaml or one of its components was not loaded,
+/// Quotes the first message in `lines` that reports that forest.yaml or one of its components was not loaded,
 /// or that a server cannot listen. NimsForest retries none of these before its next start.
 pub fn find_load_error(lines: &[RetainedLogLine]) -> Option<String> {
     let prefixes = [SKIPPED_COMPONENT_PREFIX, WEBHOOK_ERROR_PREFIX, API_ERROR_PREFIX];
@@ -73,7 +76,12 @@ pub fn find_load_error(lines: &[RetainedLogLine]) -> Option<String> {
         is_runtime_failure(message) || prefixes.iter().any(|prefix| message.starts_with(prefix))
     };
     let line = lines.iter().find(|line| is_load_error(message_of(&line.raw)))?;
-    Some(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX).trim().to_owned())
+    Some(quote_message(line))
+}
+
+/// Formats the redacted message of `line` as a quotation.
+pub fn quote_message(line: &RetainedLogLine) -> String {
+    quote_log_line(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX))
 }
 
 fn is_undecodable(message: &str) -> bool {
@@ -136,53 +144,77 @@ pub(super) const TIMEOUT_RULES: &[EngineLogDiagnosisRule] = &[
 ];
 const NO_ROUTE_SUMMARY: &str = "NimsForest could not reach any peer on the cluster port";
 
-/// Returns the most severe problem of a running NimsForest, given the log lines retained from its run.
-pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> {
-    let find = |reason: Reason, summary: &str, matches: &dyn Fn(&str) -> bool| {
-        let line = retained_lines.iter().find(|line| matches(message_of(&line.raw)))?;
-        let quote = quote_log_line(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX));
-        Some(Fault::new(reason, format!("{summary}: {quote}")).with_public_message(summary))
-    };
-    let is_marked = |message: &str, part: &str| message.starts_with(WARNING_PREFIX) && message.contains(part);
+/// A kind of message, and the problem that it reports.
+struct LoggedProblem {
+    matches: fn(&str) -> bool,
+    reason: Reason,
+    summary: &'static str,
+}
 
-    // These are in order of severity.
-    let warnings = [
-        find(
-            Reason::NimsforestRuntime,
-            "NimsForest is running, but the components in its forest.yaml failed to start",
-            &is_runtime_failure,
-        ),
-        find(
-            Reason::NimsforestUndecodableMessage,
-            "NimsForest cannot decode a message, which is redelivered without end",
-            &is_undecodable,
-        ),
-        find(Reason::NimsforestPortTaken, "NimsForest cannot listen for webhooks", &|message| {
-            message.starts_with(WEBHOOK_ERROR_PREFIX)
-        }),
-        find(
-            Reason::NimsforestRuntime,
-            "NimsForest is running without a component of its forest.yaml",
-            &|message| message.starts_with(SKIPPED_COMPONENT_PREFIX),
-        ),
-        find(
-            Reason::NimsforestRuntime,
-            "a NimsForest script fails, and its events are dropped",
-            &is_script_error,
-        ),
-        find(Reason::NimsforestPortTaken, "NimsForest's management API cannot listen", &|message| {
-            message.starts_with(API_ERROR_PREFIX)
-        }),
-        find(
-            Reason::NimsforestWriteLost,
-            "a write of NimsForest got no response, so its result may be lost",
-            &is_lost_write,
-        ),
-        find(Reason::NimsforestNoKey, "NimsForest has no API key for an AI service", &|message| {
-            is_marked(message, "no AI API key found")
-        }),
-    ];
-    warnings.into_iter().flatten().next()
+/// The problems of a start that NimsForest survives, in order of severity.
+const STARTUP_PROBLEMS: [LoggedProblem; 5] = [
+    LoggedProblem {
+        matches: is_runtime_failure,
+        reason: Reason::NimsforestRuntime,
+        summary: "NimsForest is running, but the components in its forest.yaml failed to start",
+    },
+    LoggedProblem {
+        matches: |message| message.starts_with(WEBHOOK_ERROR_PREFIX),
+        reason: Reason::NimsforestPortTaken,
+        summary: "NimsForest cannot listen for webhooks",
+    },
+    LoggedProblem {
+        matches: |message| message.starts_with(SKIPPED_COMPONENT_PREFIX),
+        reason: Reason::NimsforestRuntime,
+        summary: "NimsForest is running without a component of its forest.yaml",
+    },
+    LoggedProblem {
+        matches: |message| message.starts_with(API_ERROR_PREFIX),
+        reason: Reason::NimsforestPortTaken,
+        summary: "NimsForest's management API cannot listen",
+    },
+    LoggedProblem {
+        matches: |message| message.starts_with(WARNING_PREFIX) && message.contains("no AI API key found"),
+        reason: Reason::NimsforestNoKey,
+        summary: "NimsForest has no API key for an AI service",
+    },
+];
+
+/// The problems with single events, in order of severity. Their reasons must be advisory.
+const EVENT_PROBLEMS: [LoggedProblem; 3] = [
+    LoggedProblem {
+        matches: is_undecodable,
+        reason: Reason::NimsforestUndecodableMessage,
+        summary: "NimsForest has logged that it cannot decode a message, which it then receives without end",
+    },
+    LoggedProblem {
+        matches: is_script_error,
+        reason: Reason::NimsforestScriptError,
+        summary: "NimsForest has logged that a script failed, and it drops such an event",
+    },
+    LoggedProblem {
+        matches: is_lost_write,
+        reason: Reason::NimsforestWriteLost,
+        summary: "NimsForest has logged that a write got no response, so its result may be lost",
+    },
+];
+
+/// Returns the most severe problem in `lines`, which must all precede the line that reports NimsForest as operational.
+pub fn find_startup_fault(lines: &[RetainedLogLine]) -> Option<Fault> {
+    find_problem(&STARTUP_PROBLEMS, lines)
+}
+
+/// Returns the most severe advisory warning of a running NimsForest, given the log lines retained from its run.
+pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> {
+    find_problem(&EVENT_PROBLEMS, retained_lines)
+}
+
+fn find_problem(problems: &[LoggedProblem], lines: &[RetainedLogLine]) -> Option<Fault> {
+    problems.iter().find_map(|LoggedProblem { matches, reason, summary }| {
+        let line = lines.iter().find(|line| matches(message_of(&line.raw)))?;
+        let message = format!("{summary}; {}", quote_message(line));
+        Some(Fault::new(*reason, message).with_public_message(*summary))
+    })
 }
 
 #[cfg(test)]
@@ -195,7 +227,15 @@ mod tests {
 
     fn warning_in(lines: &[&str]) -> Option<Fault> {
         let lines = lines.iter().map(|&line| RetainedLogLine { raw: line.into(), redacted: line.into() });
-        find_warning(&lines.collect::<Vec<_>>())
+        let lines: Vec<_> = lines.collect();
+        find_warning(&lines).or_else(|| find_startup_fault(&lines))
+    }
+
+    #[test]
+    fn problems_with_single_events_only_inform() {
+        for problem in EVENT_PROBLEMS {
+            assert!(problem.reason.is_advisory(), "{}", problem.reason);
+        }
     }
 
     #[test]
@@ -222,7 +262,7 @@ mod tests {
                 Reason::NimsforestRuntime,
             ),
             ("[Forest] Warning: failed to create source hook: path is required", Reason::NimsforestRuntime),
-            ("[Tree:shop] Error in process(): process function not defined", Reason::NimsforestRuntime),
+            ("[Tree:shop] Error in process(): process function not defined", Reason::NimsforestScriptError),
             ("[WebhookServer] Server error: listen tcp 127.0.0.1:8081: in use", Reason::NimsforestPortTaken),
             ("[API] Server error: listen tcp 127.0.0.1:8080: in use", Reason::NimsforestPortTaken),
             (
@@ -278,8 +318,8 @@ mod tests {
     #[test]
     fn warning_is_found_in_the_raw_line_and_quotes_the_redacted_one() {
         let raw = "[Forest] Warning: canary".to_owned();
-        let fault =
-            find_warning(&[RetainedLogLine { raw, redacted: "[***] Warning: ***".to_owned() }]).unwrap();
+        let fault = find_startup_fault(&[RetainedLogLine { raw, redacted: "[***] Warning: ***".to_owned() }])
+            .unwrap();
         assert!(fault.message.contains("Warning: ***") && !fault.message.contains("canary"), "{fault}");
     }
 

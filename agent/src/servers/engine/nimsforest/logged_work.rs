@@ -15,6 +15,7 @@ use forest_core::nats::subjects::subject_covers;
 use forest_host::supervisor::{LoggedWork, RetainedRunLog, WorkByComponent};
 
 use super::log_patterns::message_of;
+use crate::servers::engine::diagnose::quote_log_line;
 
 /// Start of the message that names a songbird and its subject. The log filter must retain that line.
 pub(super) const SONGBIRD_START_PREFIX: &str = "[TelegramSongbird] Started: ";
@@ -26,6 +27,8 @@ const SERIAL_KINDS: [(&str, &str); 2] = [("[Nim:", "nim"), ("[TreeHouse:", "tree
 const SONGBIRD_KIND: &str = "songbird";
 /// Maximum number of components that are tracked, far more than any `forest.yaml` has.
 const MAX_COMPONENTS: usize = 256;
+/// Maximum length of a name that is shown without quotation marks.
+const MAX_NAME_BYTES: usize = 40;
 
 /// Adds what `line` says about a component to the work in `log`. A component has a name such as `nim chat`.
 pub fn track_work(line: &str, log: &mut RetainedRunLog) {
@@ -101,7 +104,11 @@ fn parse_songbird_start(message: &str) -> Option<(&str, &str)> {
 }
 
 fn entry<'a>(work: &'a mut WorkByComponent, kind: &str, name: &str) -> Option<&'a mut LoggedWork> {
-    let component = format!("{kind} {name}");
+    // Messages show the name, which must not be able to carry a sender's sentence into them.
+    let is_plain = name.len() <= MAX_NAME_BYTES
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let component =
+        if is_plain { format!("{kind} {name}") } else { format!("{kind} ({})", quote_log_line(name)) };
     if work.len() >= MAX_COMPONENTS && !work.contains_key(&component) {
         return None;
     }
@@ -168,6 +175,12 @@ mod tests {
         assert_eq!(busy_after(&[start]), ["treehouse scoring"]);
         assert_eq!(busy_after(&[start, "[TreeHouse:scoring] Error in process(): nil"]), [""; 0]);
         assert_eq!(busy_after(&[CHAT_START, warning]), ["nim chat"]);
+    }
+
+    #[test]
+    fn name_that_could_be_a_sentence_is_marked_as_a_quotation() {
+        let busy = busy_after(&["[Nim:a canary] Processing leaf from a"]);
+        assert_eq!(busy, ["nim (quoted from the log: \"a canary\")"]);
     }
 
     #[test]

@@ -41,6 +41,10 @@ use forest_basics::{platform, sanitize};
 use host::environment::EnvironmentVariables;
 use machines::local::launch;
 
+/// The default limit on open files of Linux. That of macOS is 256, which is too few for the ssh processes and connections
+/// of a large forest.
+const MIN_OPEN_FILE_LIMIT: u64 = 1024;
+
 /// Parses the command line, runs the command, prints its outcome and returns the exit code.
 pub fn main() -> ExitCode {
     forest_basics::umask::restrict();
@@ -65,7 +69,7 @@ pub fn main() -> ExitCode {
                 Ok(None) => {}
                 Err(error) => return ui.report_error(&error),
             }
-            platform::raise_open_file_limit();
+            platform::raise_open_file_limit(MIN_OPEN_FILE_LIMIT);
             runtime::run(cli, environment, &ui)
         }
         Err(exit) => exit.print(),

@@ -43,7 +43,7 @@ pub(super) async fn serve(
 ) -> io::Result<Infallible> {
     let port = ports.open(ApplicationPortKind::Http, address)?;
     let app = router(move || goal::account_key(&observed.borrow()).cloned());
-    port.serve(|stream, peer| health::serve_plain_connection(stream, peer, app.clone(), TIMEOUTS)).await
+    port.serve(|connection| health::serve_plain_connection(connection, app.clone(), TIMEOUTS)).await
 }
 
 pub(super) fn router(account_key: impl Fn() -> Option<Secret> + Clone + Send + Sync + 'static) -> Router {

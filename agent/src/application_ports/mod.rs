@@ -14,11 +14,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::health::{self, ConnLimits, ConnectionTasks};
+use crate::health::{self, AcceptedConnection, ConnLimits, ConnectionTasks, EvictionCounts};
 
 /// Time after which an inherited socket that nothing serves is closed. The spec may no longer have its port.
 const UNCLAIMED_SOCKET_TTL: Duration = Duration::from_secs(30);
@@ -59,6 +58,7 @@ pub struct ApplicationPorts {
     http_stop: watch::Sender<Option<SocketDisposal>>,
     /// The sockets that listen although nothing accepts from them.
     idle_sockets: Arc<Mutex<Vec<TcpListener>>>,
+    evictions: EvictionCounts,
 }
 
 impl ApplicationPorts {
@@ -109,6 +109,11 @@ impl ApplicationPorts {
         self.tls_stop.borrow().is_some()
     }
 
+    /// Returns the counters to which the ports add the connections that they evict.
+    pub fn evictions(&self) -> EvictionCounts {
+        self.evictions.clone()
+    }
+
     /// Returns the sockets for the next agent.
     pub fn take_sockets(&self) -> Vec<TcpListener> {
         std::mem::take(&mut self.idle_sockets())
@@ -140,18 +145,18 @@ pub struct ApplicationPort {
 }
 
 impl ApplicationPort {
-    /// Runs `serve` in a task for each connection and its peer's address, until the agent stops accepting. Dropping the
+    /// Runs `serve` in a task for each connection, until the agent stops accepting. Dropping the
     /// future closes the port and its connections, and only that drops `serve`.
     ///
     /// # Errors
     /// Fails if the socket cannot be registered with the current runtime, or removed from it.
-    pub async fn serve<F>(self, serve: impl Fn(TcpStream, SocketAddr) -> F) -> io::Result<Infallible>
+    pub async fn serve<F>(self, serve: impl Fn(AcceptedConnection) -> F) -> io::Result<Infallible>
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let Self { socket, kind, mut stop, ports } = self;
         let listener = tokio::net::TcpListener::from_std(socket)?;
-        let mut connections = ConnectionTasks::new(ConnLimits::for_application_port());
+        let mut connections = ConnectionTasks::new(ConnLimits::for_application_port(), ports.evictions());
 
         let disposal = tokio::select! {
             biased;
@@ -180,6 +185,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
 
     use super::*;
 
@@ -187,7 +193,7 @@ mod tests {
     fn serve_echo(ports: &ApplicationPorts, address: SocketAddr) -> SocketAddr {
         let port = ports.open(ApplicationPortKind::Tls, address).unwrap();
         let address = port.address();
-        tokio::spawn(port.serve(|mut stream, _| async move {
+        tokio::spawn(port.serve(|AcceptedConnection { mut stream, .. }| async move {
             for _ in 0..2 {
                 let Ok(byte) = stream.read_u8().await else { return };
                 stream.write_u8(byte).await.unwrap();

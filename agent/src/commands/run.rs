@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use forest_basics::error::format_chain;
+use forest_basics::platform;
 use forest_basics::reason::Reason;
 use forest_basics::redact::Redactor;
 use forest_core::health::{AgentStep, NimsforestRole};
@@ -30,6 +31,7 @@ use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::control::{self, DaemonHandles};
 use crate::fault::state_dir_fault;
+use crate::health::DESIRED_DESCRIPTOR_LIMIT;
 use crate::host::agent_binary;
 use crate::host::panics::{reload_after_panic, watch_panics};
 use crate::host::state_file::{StateFileKind, format};
@@ -76,6 +78,8 @@ pub(super) fn run(
     // Block signals before any other thread exists and before any slow work.
     let signals = BlockedSignals::block().map_err(|err| AgentCliCommandError::new(Reason::NoSignals, err))?;
     logging::init(&environment.log);
+    // The systemd unit sets this limit, but a shell gives a local node only 1,024.
+    platform::raise_open_file_limit(DESIRED_DESCRIPTOR_LIMIT);
 
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         create_trusted_dir(dir)?;
@@ -205,7 +209,7 @@ async fn serve(
 
     // The monitoring of this node and its forest.
     let probe_results = services.start_probes(&outputs, &children, proxy.as_ref(), status.digests);
-    let forest_health = services.start_health_endpoints();
+    let forest_health = services.start_health_endpoints(ports);
     services.start_scheduler_and_notifier(&common.config, &forest_health, status.background.clone());
 
     // The node's membership in the cluster.

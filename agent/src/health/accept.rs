@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::ConnectInfo;
@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::timeout;
 
-use super::conn_limit::{ConnLimiter, ConnLimits};
+use super::conn_limit::{ConnActivity, ConnLimiter, ConnLimits, Eviction, EvictionCounts};
 use super::timeout::{ConnTimeouts, TimeoutStream};
 use super::tls::{TLS_HANDSHAKE_BYTE, TlsAcceptorCache};
 
@@ -47,7 +47,7 @@ impl HealthListenerLimits {
     /// are reserved for the engine, the share and the registry, however many clients request `/health`.
     fn for_descriptor_limit(descriptors: u64) -> Self {
         Self {
-            connections: ConnLimits::for_public_port(descriptors / 2),
+            connections: ConnLimits::for_health_port(descriptors / 2),
             timeouts: ConnTimeouts { request: Duration::from_secs(5), idle: Duration::from_secs(30) },
         }
     }
@@ -73,14 +73,18 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
+/// A connection that a port has admitted.
+#[derive(Debug)]
+pub struct AcceptedConnection {
+    pub stream: TcpStream,
+    pub peer: SocketAddr,
+    /// The record of its requests, without which it is evicted as if it were idle.
+    pub activity: ConnActivity,
+}
+
 /// Serves `app` on one connection to another port, which has no TLS.
-pub async fn serve_plain_connection(
-    stream: TcpStream,
-    peer: SocketAddr,
-    app: Router,
-    timeouts: ConnTimeouts,
-) {
-    serve_connection(stream, peer, app, None, timeouts).await;
+pub async fn serve_plain_connection(connection: AcceptedConnection, app: Router, timeouts: ConnTimeouts) {
+    serve_connection(connection, app, None, timeouts).await;
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.
@@ -89,10 +93,11 @@ pub(super) async fn accept(
     app: Router,
     tls: impl Into<Option<TlsAcceptorCache>>,
     limits: HealthListenerLimits,
+    evictions: EvictionCounts,
 ) -> Infallible {
     let tls = tls.into();
-    let serve = move |stream, peer| serve_connection(stream, peer, app.clone(), tls.clone(), limits.timeouts);
-    ConnectionTasks::new(limits.connections).accept(&listener, serve).await
+    let serve = move |connection| serve_connection(connection, app.clone(), tls.clone(), limits.timeouts);
+    ConnectionTasks::new(limits.connections, evictions).accept(&listener, serve).await
 }
 
 /// Returns whether an accept error means that the client disconnected before it was accepted.
@@ -107,30 +112,46 @@ pub struct ConnectionTasks {
     handles: HashMap<Id, AbortHandle>,
     tasks: JoinSet<()>,
     limits: ConnLimits,
+    evictions: EvictionCounts,
 }
 
 impl ConnectionTasks {
-    pub fn new(limits: ConnLimits) -> Self {
-        Self { limiter: ConnLimiter::new(limits), handles: HashMap::new(), tasks: JoinSet::new(), limits }
+    pub fn new(limits: ConnLimits, evictions: EvictionCounts) -> Self {
+        Self {
+            limiter: ConnLimiter::new(limits),
+            handles: HashMap::new(),
+            tasks: JoinSet::new(),
+            limits,
+            evictions,
+        }
     }
 
-    /// Runs `serve` in a task for each new connection and its peer's address, and aborts the tasks that the limits evict.
+    /// Runs `serve` in a task for each new connection, and aborts the tasks that the limits evict.
     #[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
     pub async fn accept<F>(
         &mut self,
         listener: &TcpListener,
-        serve: impl Fn(TcpStream, SocketAddr) -> F,
+        serve: impl Fn(AcceptedConnection) -> F,
     ) -> Infallible
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        let port = listener.local_addr().map_or(0, |address| address.port());
+        // Prometheus sees no increase of a counter that first appears with a value above zero.
+        self.evictions.update(port, |_| {});
+
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
-                    Ok((stream, peer)) => self.admit(peer, serve(stream, peer)).await,
+                    Ok((stream, peer)) => {
+                        self.make_room(port).await;
+                        let activity = ConnActivity::new(Instant::now());
+                        let handle = self.tasks.spawn(serve(AcceptedConnection { stream, peer, activity: activity.clone() }));
+                        self.limiter.insert(handle.id(), peer.ip(), activity);
+                        self.handles.insert(handle.id(), handle);
+                    }
                     Err(err) if is_client_disconnect(&err) => {}
                     Err(err) => {
-                        let port = listener.local_addr().ok().map(|address| address.port());
                         tracing::warn!(port, %err, "failed to accept a connection; retrying");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
@@ -148,26 +169,28 @@ impl ConnectionTasks {
         }
     }
 
-    /// Serves a new connection, closing another one if a connection limit is reached.
-    async fn admit(&mut self, peer: SocketAddr, serve: impl Future<Output = ()> + Send + 'static) {
+    /// Closes a connection if `port` is full.
+    async fn make_room(&mut self, port: u16) {
         while let Some(finished) = self.tasks.try_join_next_with_id() {
             self.remove_finished(finished);
         }
-        if let Some(evicted) = self.limiter.select_eviction(peer.ip()) {
-            if let Some(handle) = self.handles.get(&evicted) {
+
+        if let Some(Eviction { key, had_request }) = self.limiter.select_eviction(Instant::now()) {
+            if let Some(handle) = self.handles.get(&key) {
                 handle.abort();
             }
-            self.limiter.remove(evicted);
+            self.limiter.remove(key);
+            self.evictions.update(port, |counts| match had_request {
+                true => counts.busy += 1,
+                false => counts.idle += 1,
+            });
         }
+
         // Wait until the evicted connection has released its descriptor.
         while self.tasks.len() >= self.limits.max_total {
             let Some(finished) = self.tasks.join_next_with_id().await else { break };
             self.remove_finished(finished);
         }
-
-        let handle = self.tasks.spawn(serve);
-        self.limiter.insert(handle.id(), peer.ip());
-        self.handles.insert(handle.id(), handle);
     }
 
     fn remove_finished(&mut self, finished: Result<(Id, ()), JoinError>) {
@@ -178,12 +201,12 @@ impl ConnectionTasks {
 }
 
 async fn serve_connection(
-    stream: TcpStream,
-    peer: SocketAddr,
+    connection: AcceptedConnection,
     app: Router,
     tls: Option<TlsAcceptorCache>,
     timeouts: ConnTimeouts,
 ) {
+    let AcceptedConnection { stream, peer, activity } = connection;
     let mut first_byte = [0];
     // A client that sends nothing gets the idle timeout.
     let peek_result = timeout(timeouts.idle, stream.peek(&mut first_byte)).await;
@@ -193,7 +216,7 @@ async fn serve_connection(
 
     // The end of a response must not wait for an acknowledgement. A failure only costs that time.
     let _ = stream.set_nodelay(true);
-    let stream = TimeoutStream::new(stream, timeouts);
+    let stream = TimeoutStream::new(stream, timeouts, activity);
 
     if first_byte != [TLS_HANDSHAKE_BYTE] {
         return serve_http(stream, peer, app).await;

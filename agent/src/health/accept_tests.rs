@@ -17,17 +17,17 @@ const GET_REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
 struct HealthPortTestServer {
     address: SocketAddr,
     task: tokio::task::JoinHandle<Infallible>,
+    evictions: EvictionCounts,
 }
 
 impl HealthPortTestServer {
-    async fn new(max_total: usize, max_per_address: usize, timeouts: ConnTimeouts) -> Self {
-        Self::with_key(max_total, max_per_address, timeouts, watch::channel(None).1).await
+    async fn new(max_total: usize, timeouts: ConnTimeouts) -> Self {
+        Self::with_key(max_total, timeouts, watch::channel(None).1).await
     }
 
     /// Starts a test HTTP server for the node `n1`, which presents `key`.
     async fn with_key(
         max_total: usize,
-        max_per_address: usize,
         timeouts: ConnTimeouts,
         key: watch::Receiver<Option<NodeKey>>,
     ) -> Self {
@@ -36,9 +36,10 @@ impl HealthPortTestServer {
         let app = Router::new()
             .route("/", get(async |ConnectInfo(from): ConnectInfo<SocketAddr>| from.to_string()));
         let limits =
-            HealthListenerLimits { connections: ConnLimits { max_total, max_per_address }, timeouts };
+            HealthListenerLimits { connections: ConnLimits { max_total, network_share: 1 }, timeouts };
         let tls = TlsAcceptorCache::new("n1".parse().unwrap(), move || key.borrow().clone());
-        Self { address, task: tokio::spawn(accept(listener, app, tls, limits)) }
+        let evictions = EvictionCounts::default();
+        Self { address, task: tokio::spawn(accept(listener, app, tls, limits, evictions.clone())), evictions }
     }
 
     async fn connect_from(&self, last_octet: u8) -> TcpStream {
@@ -78,7 +79,7 @@ async fn send_request(stream: &mut TcpStream) -> String {
 
 #[tokio::test]
 async fn health_port_connection_serves_multiple_requests_and_exposes_the_client_address() {
-    let server = HealthPortTestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let server = HealthPortTestServer::new(4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let mut stream = server.connect_from(7).await;
     for _ in 0..3 {
         let response = send_request(&mut stream).await;
@@ -91,7 +92,7 @@ async fn health_port_proves_the_nodes_identity_key_over_tls_and_also_serves_plai
     let [first_key, second_key] = [(); 2].map(|()| NodeKey::generate().unwrap());
     let (key, key_receiver) = watch::channel(None);
     let server =
-        HealthPortTestServer::with_key(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), key_receiver)
+        HealthPortTestServer::with_key(9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), key_receiver)
             .await;
     let get_from = async |key: &NodeKey| {
         let client = http::client_builder(
@@ -113,27 +114,21 @@ async fn health_port_proves_the_nodes_identity_key_over_tls_and_also_serves_plai
 }
 
 #[tokio::test]
-async fn health_port_connection_over_the_limit_evicts_an_older_one() {
-    let server = HealthPortTestServer::new(3, 2, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
-    let mut first = server.connect_from(1).await;
-    let mut second = server.connect_from(1).await;
-    assert!(
-        send_request(&mut first).await.contains("200") && send_request(&mut second).await.contains("200")
-    );
-    // The address is at its limit, so its new connection replaces its oldest one.
-    let mut replacement = server.connect_from(1).await;
-    assert!(send_request(&mut replacement).await.contains("200"));
-    assert_eq!(read_until_closed(first).await, "");
-    let mut other = server.connect_from(2).await;
-    assert!(send_request(&mut other).await.contains("200"));
-    // The port is full, so the oldest connection of the busiest address is closed. The others stay open.
-    let mut third = server.connect_from(3).await;
-    assert!(send_request(&mut third).await.contains("200"));
-    assert_eq!(read_until_closed(second).await, "");
-    assert!(
-        send_request(&mut replacement).await.contains("200")
-            && send_request(&mut other).await.contains("200")
-    );
+async fn full_health_port_evicts_an_unused_connection_of_the_busiest_address_and_counts_it() {
+    let server = HealthPortTestServer::new(3, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let mut streams = Vec::new();
+    for last_octet in [2, 1, 1, 3] {
+        let mut stream = server.connect_from(last_octet).await;
+        assert!(send_request(&mut stream).await.contains("200"));
+        streams.push(stream);
+    }
+
+    assert_eq!(read_until_closed(streams.remove(1)).await, "");
+    for stream in &mut streams {
+        assert!(send_request(stream).await.contains("200"));
+    }
+    let counts = server.evictions.by_port()[&server.address.port()];
+    assert_eq!((counts.idle, counts.busy), (1, 0));
 }
 
 #[tokio::test]
@@ -142,7 +137,7 @@ async fn health_port_has_separate_timeouts_for_partial_requests_and_idle_connect
     // Long enough for a response on a busy machine.
     let request_timeout = Duration::from_secs(1);
     let idle_timeout = Duration::from_millis(400);
-    let server = HealthPortTestServer::new(9, 9, connection_timeouts(request_timeout, TEST_TIMEOUT)).await;
+    let server = HealthPortTestServer::new(9, connection_timeouts(request_timeout, TEST_TIMEOUT)).await;
     let mut partial = server.connect_from(1).await;
     partial.write_all(&GET_REQUEST[..20]).await.unwrap();
     assert_eq!(read_until_closed(partial).await, "");
@@ -161,13 +156,13 @@ async fn health_port_has_separate_timeouts_for_partial_requests_and_idle_connect
         "an idle connection should outlast the request timeout"
     );
 
-    let server = HealthPortTestServer::new(9, 9, connection_timeouts(TEST_TIMEOUT, idle_timeout)).await;
+    let server = HealthPortTestServer::new(9, connection_timeouts(TEST_TIMEOUT, idle_timeout)).await;
     assert_eq!(read_until_closed(server.connect_from(1).await).await, "");
 }
 
 #[tokio::test]
 async fn health_port_rejects_oversized_request_headers_and_http_2() {
-    let server = HealthPortTestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let server = HealthPortTestServer::new(4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let mut large = server.connect_from(1).await;
     let head = format!("GET / HTTP/1.1\r\nX: {}", "x".repeat(MAX_REQUEST_HEAD_BYTES));
     large.write_all(head.as_bytes()).await.unwrap();

@@ -8,6 +8,7 @@ use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole, PeerCon
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
 use jiff::Timestamp;
 
+use super::conn_limit::EvictionCounts;
 use super::nats_metrics::format_labels;
 use crate::node::{NodeStatus, ReconcileStatsByStep};
 
@@ -39,8 +40,14 @@ impl MetricFamilies {
     }
 }
 
-/// Renders all metrics, from `report`, the `node_status` of which it was made, and the forest's `problems`.
-pub fn render_metrics(report: &HealthReport, node_status: &NodeStatus, problems: &[Problem]) -> String {
+/// Renders all metrics, from `report`, the `node_status` of which it was made, the forest's `problems` and
+/// the `evictions` of this node's ports.
+pub fn render_metrics(
+    report: &HealthReport,
+    node_status: &NodeStatus,
+    problems: &[Problem],
+    evictions: &EvictionCounts,
+) -> String {
     let mut metrics = MetricFamilies::default();
     add_agent_metrics(&mut metrics, report);
     add_check_metrics(&mut metrics, report);
@@ -51,6 +58,7 @@ pub fn render_metrics(report: &HealthReport, node_status: &NodeStatus, problems:
     add_step_metrics(&mut metrics, &node_status.step_stats);
     add_host_metrics(&mut metrics, report);
     add_problem_metrics(&mut metrics, problems);
+    add_eviction_metrics(&mut metrics, evictions);
     let help = "1 if a command that changes the forest is unfinished and no longer runs, otherwise 0";
     let is_interrupted = f64::from(node_status.cluster.has_interrupted_operation);
     metrics.add("operation_interrupted", help, Some(is_interrupted));
@@ -92,6 +100,16 @@ fn add_problem_metrics(metrics: &mut MetricFamilies, problems: &[Problem]) {
     let help = "Problems of the whole forest, without their symptoms";
     for ((reason, status), count) in counts {
         metrics.add_labelled("problems", help, &[("reason", reason.as_str()), ("status", status)], count);
+    }
+}
+
+fn add_eviction_metrics(metrics: &mut MetricFamilies, evictions: &EvictionCounts) {
+    let help = "Connections that a full port has closed, by whether they were waiting for a response";
+    for (port, counts) in evictions.by_port() {
+        for (state, count) in [("idle", counts.idle), ("busy", counts.busy)] {
+            let labels = [("port", &*port.to_string()), ("state", state)];
+            metrics.add_labelled("connections_evicted_total", help, &labels, count_to_f64(count));
+        }
     }
 }
 

@@ -21,8 +21,8 @@ mod server;
 mod timeout;
 mod tls;
 
-pub use accept::{ConnectionTasks, listen, serve_plain_connection};
-pub use conn_limit::ConnLimits;
+pub use accept::{AcceptedConnection, ConnectionTasks, listen, serve_plain_connection};
+pub use conn_limit::{ConnActivity, ConnLimits, DESIRED_DESCRIPTOR_LIMIT, EvictionCounts};
 pub use report::{HttpCallerTrustLevel, build_report, full_report, redact_peer_report};
 pub use server::{router, serve};
 pub use timeout::ConnTimeouts;

@@ -37,6 +37,7 @@ use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::accept::{HealthListenerLimits, accept, listen};
 use crate::health::caller::{HttpCaller, NodeStatusReceiver};
+use crate::health::conn_limit::EvictionCounts;
 use crate::health::forest_cache::ForestHealthCache;
 use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::metrics::{self, render_metrics};
@@ -52,6 +53,7 @@ struct HealthHandlerState {
     report_cache: Arc<HealthReportCache>,
     streams: StreamInventoryGatherer,
     scrapes: Arc<Semaphore>,
+    evictions: EvictionCounts,
 }
 
 /// Number of scrapes whose data may be in memory at once. It allows for a pair of Prometheus servers and a person.
@@ -62,7 +64,7 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Serves the health endpoints forever, retrying with backoff while the port cannot be bound, because the agent
 /// must not exit over a problem in its environment.
 #[expect(clippy::disallowed_methods, reason = "the delay is an exponential backoff")]
-pub async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
+pub async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache, evictions: EvictionCounts) {
     let backoff = ExponentialBuilder::default()
         .with_max_delay(Duration::from_secs(30))
         .with_jitter()
@@ -73,7 +75,7 @@ pub async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
             Ok(listener) => {
                 tracing::info!(url = %format_args!("http://{address}/health"), "serving the health endpoint");
                 // `accept` never returns, so its result has no value to match.
-                match accept(listener, app, tls, HealthListenerLimits::for_process()).await {}
+                match accept(listener, app, tls, HealthListenerLimits::for_process(), evictions).await {}
             }
             Err(err) => tracing::warn!(%address, %err, "failed to listen on the health port; retrying"),
         }
@@ -86,6 +88,7 @@ pub fn router(
     status_updates: NodeStatusReceiver,
     forest: Arc<dyn ForestHealthSource>,
     streams: StreamInventoryGatherer,
+    evictions: EvictionCounts,
 ) -> Router {
     let forest_cache = Arc::new(ForestHealthCache::new(forest));
     Router::new()
@@ -106,6 +109,7 @@ pub fn router(
             report_cache: Arc::default(),
             streams,
             scrapes: Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES)),
+            evictions,
         })
 }
 
@@ -129,7 +133,7 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
     } else {
         Vec::new()
     };
-    let own = render_metrics(&report, &node_status, &problems);
+    let own = render_metrics(&report, &node_status, &problems, &state.evictions);
 
     let headers = [(header::CONTENT_TYPE, metrics::CONTENT_TYPE)];
     if trust == HttpCallerTrustLevel::Untrusted {

@@ -1,5 +1,6 @@
 //! A stream wrapper with two timeouts. The request timeout covers receiving a request and starting its response. The
-//! idle timeout applies between requests and while the client does not read the response.
+//! idle timeout applies between requests and while the client does not read the response. It also records the
+//! activity by which a full port chooses the connection to evict.
 
 use std::io;
 use std::pin::Pin;
@@ -8,6 +9,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
+
+use super::conn_limit::ConnActivity;
 
 /// Timeouts of an HTTP connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,12 +29,19 @@ pub(super) struct TimeoutStream<S> {
     /// Whether an HTTP request has started and has no response yet.
     is_request_pending: bool,
     deadline: Pin<Box<Sleep>>,
+    activity: ConnActivity,
 }
 
 impl<S> TimeoutStream<S> {
     #[expect(clippy::disallowed_methods, reason = "the timer is the connection's deadline")]
-    pub(super) fn new(stream: S, timeouts: ConnTimeouts) -> Self {
-        Self { stream, timeouts, is_request_pending: false, deadline: Box::pin(sleep(timeouts.idle)) }
+    pub(super) fn new(stream: S, timeouts: ConnTimeouts, activity: ConnActivity) -> Self {
+        Self {
+            stream,
+            timeouts,
+            is_request_pending: false,
+            deadline: Box::pin(sleep(timeouts.idle)),
+            activity,
+        }
     }
 
     /// Resolves to a timeout error once the current deadline has passed.
@@ -45,8 +55,15 @@ impl<S> TimeoutStream<S> {
             return;
         }
         self.is_request_pending = is_request_pending;
-        let timeout = if is_request_pending { self.timeouts.request } else { self.timeouts.idle };
-        self.deadline.as_mut().reset(Instant::now() + timeout);
+
+        let now = Instant::now();
+        if is_request_pending {
+            self.activity.record_request(now.into_std());
+            self.deadline.as_mut().reset(now + self.timeouts.request);
+        } else {
+            self.activity.record_response(now.into_std());
+            self.deadline.as_mut().reset(now + self.timeouts.idle);
+        }
     }
 
     fn handle_write_result(

@@ -27,6 +27,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
 use crate::application_ports::ApplicationPort;
+use crate::health::{AcceptedConnection, ConnActivity};
 
 /// Maximum time from accepting a connection to the end of its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -85,10 +86,10 @@ impl TlsProxy {
 }
 
 async fn serve_port(port: ApplicationPort, handler: watch::Receiver<Arc<ConnectionHandler>>) {
-    let serve = move |client: TcpStream, peer: SocketAddr| {
+    let serve = move |AcceptedConnection { stream, peer, activity }| {
         let handler = Arc::clone(&handler.borrow());
         async move {
-            if let Err(err) = handler.serve(client).await {
+            if let Err(err) = handler.serve(stream, &activity).await {
                 tracing::trace!(%peer, %err, "a connection to a TLS port failed");
             }
         }
@@ -124,13 +125,13 @@ impl ConnectionHandler {
     }
 
     /// Serves `client` until the connection ends. The application sees only clients that complete the handshake.
-    async fn serve(&self, client: TcpStream) -> io::Result<()> {
+    async fn serve(&self, client: TcpStream, activity: &ConnActivity) -> io::Result<()> {
         client.set_nodelay(true)?;
         let client = timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(client)).await??;
 
         let target = SocketAddr::from((Ipv4Addr::LOCALHOST, self.config.target_port));
         let application = connect(target).await.inspect_err(|err| self.log_unreachable(target, err))?;
-        relay(client, application).await
+        relay(client, application, activity).await
     }
 
     fn log_unreachable(&self, target: SocketAddr, err: &io::Error) {
@@ -147,24 +148,34 @@ async fn connect(target: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Passes bytes both ways until both sides have finished, or until none has passed for [`IDLE_TIMEOUT`].
+/// Passes bytes both ways until both sides have finished, or until none has passed for [`IDLE_TIMEOUT`]. Whatever
+/// the protocol is, a client that has sent last counts as waiting for a response.
 async fn relay(
     client: impl AsyncRead + AsyncWrite,
     application: impl AsyncRead + AsyncWrite,
+    activity: &ConnActivity,
 ) -> io::Result<()> {
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_application, mut to_application) = tokio::io::split(application);
     let progress = Notify::new();
+    let record_request = || {
+        activity.record_request(Instant::now());
+        progress.notify_one();
+    };
+    let record_response = || {
+        activity.record_response(Instant::now());
+        progress.notify_one();
+    };
 
     // An application may respond and close before it has read everything. An error in this direction therefore does not
     // end the other one, as it would in `copy_bidirectional`.
     let inbound = async {
-        let _ = copy(&mut from_client, &mut to_application, &progress).await;
+        let _ = copy(&mut from_client, &mut to_application, record_request).await;
         let _ = to_application.shutdown().await;
         Ok(())
     };
     let outbound = async {
-        copy(&mut from_application, &mut to_client, &progress).await?;
+        copy(&mut from_application, &mut to_client, record_response).await?;
         to_client.shutdown().await
     };
     let idle = async { while timeout(IDLE_TIMEOUT, progress.notified()).await.is_ok() {} };
@@ -175,11 +186,11 @@ async fn relay(
     }
 }
 
-/// Copies until `reader` ends, and notifies `progress` after each write.
+/// Copies until `reader` ends, and calls `record_progress` after each write.
 async fn copy(
     reader: &mut (impl AsyncRead + Unpin),
     writer: &mut (impl AsyncWrite + Unpin),
-    progress: &Notify,
+    record_progress: impl Fn(),
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
@@ -190,7 +201,7 @@ async fn copy(
 
         writer.write_all(&buffer[..length]).await?;
         writer.flush().await?;
-        progress.notify_one();
+        record_progress();
     }
 }
 

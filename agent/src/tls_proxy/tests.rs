@@ -127,6 +127,25 @@ async fn flood_of_a_tls_port_does_not_affect_another_address() {
     earlier.exchange().unwrap();
 }
 
+#[tokio::test]
+async fn idle_connections_from_many_addresses_cut_no_request_of_a_sender() {
+    let fixture = ProxyFixture::start();
+    let max_total = ConnLimits::for_application_port().max_total();
+    let mut idle = Vec::new();
+    for number in 0..u32::try_from(max_total).unwrap() {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + number), 0).into()).unwrap();
+        idle.push(socket.connect(fixture.address).await.unwrap());
+    }
+
+    let count = (max_total / 2).min(100);
+    let mut connections: Vec<_> = (0..count).map(|_| fixture.connect(&fixture.proxy.config())).collect();
+
+    for connection in &mut connections {
+        connection.exchange().unwrap();
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn unfinished_tls_handshake_times_out() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -134,7 +153,8 @@ async fn unfinished_tls_handshake_times_out() {
     let (accepted, _) = listener.accept().await.unwrap();
     let handler = ConnectionHandler::new(config_with_new_key(1)).unwrap();
 
-    let result = timeout(TEST_TIMEOUT, handler.serve(accepted)).await.unwrap();
+    let result =
+        timeout(TEST_TIMEOUT, handler.serve(accepted, &ConnActivity::new(Instant::now()))).await.unwrap();
 
     assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
 }
@@ -143,7 +163,8 @@ async fn unfinished_tls_handshake_times_out() {
 async fn proxied_connection_times_out_only_when_idle_even_if_it_is_half_closed() {
     let (mut client, client_side) = duplex(64);
     let (_application, application_side) = duplex(64);
-    let mut relayed = Box::pin(relay(client_side, application_side));
+    let activity = ConnActivity::new(Instant::now());
+    let mut relayed = Box::pin(relay(client_side, application_side, &activity));
     for _ in 0..5 {
         client.write_all(b"x").await.unwrap();
         timeout(IDLE_TIMEOUT / 2, &mut relayed).await.expect_err("the connection should stay open");
@@ -163,7 +184,7 @@ async fn response_arrives_although_the_application_has_not_read_the_request() {
     application.write_all(b"refused").await.unwrap();
     drop(application);
 
-    relay(client_side, application_side).await.unwrap();
+    relay(client_side, application_side, &ConnActivity::new(Instant::now())).await.unwrap();
 
     let mut response = String::new();
     client.read_to_string(&mut response).await.unwrap();

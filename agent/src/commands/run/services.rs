@@ -152,7 +152,10 @@ impl Services {
     }
 
     /// Serves this node's health over NATS and HTTP. Returns the source of the other nodes' reports.
-    pub(super) fn start_health_endpoints(&mut self) -> Arc<NatsHealthReportExchange> {
+    pub(super) fn start_health_endpoints(
+        &mut self,
+        ports: &ApplicationPorts,
+    ) -> Arc<NatsHealthReportExchange> {
         let exchange = NatsHealthReportExchange::new(
             Arc::clone(&self.settings),
             self.observed.clone(),
@@ -161,9 +164,14 @@ impl Services {
         self.spawn(exchange.clone().serve_requests());
         let exchange = Arc::new(exchange);
 
-        let router = health::router(self.status_updates.clone(), exchange.clone(), self.streams.clone());
+        let router = health::router(
+            self.status_updates.clone(),
+            exchange.clone(),
+            self.streams.clone(),
+            ports.evictions(),
+        );
         let tls = health_port_tls(&self.settings, self.observed.clone());
-        self.spawn(health::serve(self.settings.listen.health, router, tls));
+        self.spawn(health::serve(self.settings.listen.health, router, tls, ports.evictions()));
         exchange
     }
 

@@ -133,7 +133,7 @@ impl WebhookService {
                 continue;
             };
 
-            let serve = |stream, peer| health::serve_plain_connection(stream, peer, app.clone(), TIMEOUTS);
+            let serve = |connection| health::serve_plain_connection(connection, app.clone(), TIMEOUTS);
             let address_changed =
                 async { while poller.pause().await && self.configured_address().await == address {} };
             tokio::select! {

@@ -16,9 +16,6 @@ pub use pidfd::Pidfd;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-/// The soft limit on open files that Linux gives a process by default.
-const LINUX_OPEN_FILE_LIMIT: u64 = 1024;
-
 static SIMULATED_SYSTEM: OnceLock<OperatingSystem> = OnceLock::new();
 
 /// An operating system on which morpheus runs.
@@ -85,13 +82,12 @@ pub fn time_since_boot() -> Duration {
     )
 }
 
-/// Raises the soft limit on open files to the default of Linux. The default of macOS is 256, which is too few for the
-/// ssh processes and connections of a large forest.
-pub fn raise_open_file_limit() {
+/// Raises the soft limit on open files to `desired`, as far as the hard limit allows.
+pub fn raise_open_file_limit(desired: u64) {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let desired = LINUX_OPEN_FILE_LIMIT.min(maximum.unwrap_or(u64::MAX));
-    if !is_linux() && current.is_some_and(|current| current < desired) {
-        // Most commands also work with the lower limit.
+    let desired = desired.min(maximum.unwrap_or(u64::MAX));
+    if current.is_some_and(|current| current < desired) {
+        // Both programs also work with the lower limit.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(desired), maximum });
     }
 }

@@ -23,6 +23,7 @@ pub(crate) mod locked_out_clients;
 pub(crate) mod logins;
 pub(crate) mod majority;
 pub(crate) mod members;
+mod open_webhooks;
 mod operation;
 mod ports;
 mod repair;
@@ -125,6 +126,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.move_share()?;
     planner.check_majority()?;
 
+    planner.warn_of_open_webhooks();
     planner.note_silent_nodes();
     planner.note_leader_changes();
     Ok(planner.plan)

@@ -63,6 +63,8 @@ fn plant_from_a_spec(forest: &JourneyForest, nodes: usize) -> Value {
     let output = run_command(&mut apply).assert_exit_code(0);
 
     assert!(output.stdout.contains(&format!("https://{}", shop::HOSTNAME)), "{}", output.stdout);
+    let warnings = output.json()["warnings"].to_string();
+    assert!(warnings.contains("source telegram") && !warnings.contains("source shop"), "{warnings}");
     output.json()
 }
 

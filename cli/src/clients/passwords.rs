@@ -5,6 +5,7 @@ use forest_basics::secret::Secret;
 use forest_core::nats::names::NatsUserName;
 use forest_core::signed_document::{ExternalNatsUser, ForestDocument};
 
+use crate::clients::retired_keys::describe_addition;
 use crate::config::UploadGuard;
 use crate::error::CliError;
 
@@ -87,13 +88,8 @@ pub(crate) fn require_none_retired(
                 );
                 let step = if current.spec.users().contains_key(name) {
                     format!("run `morpheus user add {} {name} --password-env {variable}`", current.forest)
-                } else if current.spec.account(&user.account).is_some() {
-                    format!("run `{}`", add_command(&user))
                 } else {
-                    format!(
-                        "create the account by applying the spec without {name}, and run `{}`",
-                        add_command(&user)
-                    )
+                    describe_addition(current, &user, &add_command(&user))
                 };
                 let next = format!(
                     "update {variable}, or remove {name} from the spec; to reinstate that password, {step}"

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::Args;
 use forest_basics::binary_location::BinaryLocation;
 use forest_basics::reason::Reason;
-use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::{ExternalNatsUser, ForestDocument};
 use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;
 use futures::FutureExt as _;
@@ -14,8 +14,8 @@ use futures::FutureExt as _;
 use crate::args::{
     ClientSafetyArgs, DataSafetyArgs, EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg,
 };
-use crate::clients::passwords;
 use crate::clients::supplied_certificate::has_local_files;
+use crate::clients::{passwords, retired_keys};
 use crate::commands::change::{
     Change, ChangeReport, ChangeResult, ChangeSource, NewForestInputs, UpgradeInputs, outdated_file_advice,
 };
@@ -69,6 +69,9 @@ pub struct ApplySpecArgs {
     /// Use a machine although it has the ssh destination or the host key of a revoked node; no other option implies this
     #[arg(long)]
     pub accept_revoked_machine: bool,
+    /// Install the ssh key with this fingerprint although it was removed earlier; repeatable
+    #[arg(long, value_name = "FINGERPRINT")]
+    pub reinstate_ssh_key: Vec<String>,
     /// Allow an older nats-server, provided that it can read all streams
     #[arg(long)]
     pub downgrade: bool,
@@ -278,12 +281,7 @@ impl ApplyOperation<'_> {
             false => self.edit_existing_forest(change).await?,
         }
 
-        passwords::require_none_retired(
-            &change.observed.document,
-            &change.target.document,
-            cx.upload_guard(),
-            |user| add_command(&change.observed.document.spec, user),
-        )?;
+        self.require_no_retired_credential(change)?;
         change.set_ssh_keys(&self.spec.hetzner.ssh_keys).await?;
         change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;
 
@@ -299,6 +297,31 @@ impl ApplyOperation<'_> {
         }
 
         change.plan().await
+    }
+
+    /// Refuses the passwords, NKeys and ssh keys that an outdated file or variable would bring back.
+    fn require_no_retired_credential(&self, change: &Change<'_>) -> Result<(), CliError> {
+        let current = &change.observed.document;
+        let target = &change.target.document;
+        let add_user = |user: &ExternalNatsUser| add_command(&current.spec, user);
+        passwords::require_none_retired(current, target, change.executor.cx.upload_guard(), add_user)?;
+        retired_keys::require_none_retired(current, target, add_user)?;
+
+        for key in &self.spec.hetzner.ssh_keys {
+            let fingerprint = key.fingerprint();
+            if !current.has_retired_ssh_key(key) || self.args.reinstate_ssh_key.contains(&fingerprint) {
+                continue;
+            }
+
+            let message = format!(
+                "the ssh key {fingerprint} was removed from the forest, and would have root again; nothing was changed"
+            );
+            let next = format!(
+                "if the file is outdated, remove the key from hetzner.ssh_keys; otherwise add --reinstate-ssh-key {fingerprint}"
+            );
+            return Err(CliError::usage(message).with_next(next));
+        }
+        Ok(())
     }
 
     /// Adds the listed operators to the plan of a new forest. The list must include this machine's key.

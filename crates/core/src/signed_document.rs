@@ -23,6 +23,7 @@ mod dropped_secrets;
 mod engine_variable;
 mod membership;
 mod operation;
+mod retired_keys;
 mod retired_passwords;
 mod sealing;
 mod server_rollout;
@@ -151,6 +152,8 @@ pub struct ForestDocument {
     pub user_credentials: BTreeMap<NatsUserName, UserCredentials>,
     /// The last passwords that were replaced or removed, the newest first.
     pub retired_passwords: Vec<RetiredPassword>,
+    /// The fingerprints of all ssh keys and NKeys that were removed.
+    pub retired_keys: BTreeSet<String>,
     /// The contents of the files that `clients.certificate` of the spec names.
     pub supplied_certificate: Option<SuppliedCertificate>,
     acme_account_key: Option<Secret>,
@@ -196,6 +199,7 @@ impl ForestDocument {
             next_root: None,
             user_credentials: BTreeMap::new(),
             retired_passwords: Vec::new(),
+            retired_keys: BTreeSet::new(),
             supplied_certificate: None,
             acme_account_key: None,
             bucket_credentials: None,
@@ -313,6 +317,7 @@ impl ForestDocument {
             ("server_rollout", json!(self.server_rollout)),
             ("user_credentials", json!(self.user_credentials)),
             ("retired_passwords", json!(self.retired_passwords)),
+            ("retired_keys", json!(self.retired_keys)),
             ("supplied_certificate", json!(self.supplied_certificate)),
             ("acme_account_key", json!(self.acme_account_key.as_ref().map(Secret::expose))),
             ("bucket_credentials", json!(self.bucket_credentials)),
@@ -368,6 +373,7 @@ impl ForestDocument {
             operations: serde_json::from_value(take("operations").unwrap_or(json!([]))).ok()?,
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
             retired_passwords: serde_json::from_value(take("retired_passwords").unwrap_or(json!([]))).ok()?,
+            retired_keys: serde_json::from_value(take("retired_keys").unwrap_or(json!([]))).ok()?,
             supplied_certificate: serde_json::from_value(take("supplied_certificate").unwrap_or_default())
                 .ok()?,
             acme_account_key: take("acme_account_key").unwrap_or_default().as_str().map(Secret::from),

@@ -590,6 +590,7 @@ fn name_taken_error(forest: &ForestId) -> CliError {
 fn inherit_credentials_and_retired_accounts(document: &mut ForestDocument, source: &ForestDocument) {
     document.user_credentials.clone_from(&source.user_credentials);
     document.retired_passwords.clone_from(&source.retired_passwords);
+    document.retired_keys.clone_from(&source.retired_keys);
     document.bucket_credentials.clone_from(&source.bucket_credentials);
     document.notify_variables.clone_from(&source.notify_variables);
     // A backup may have streams that a cancelled removal has left in such an account.

@@ -579,6 +579,7 @@ impl RegistryClient {
         })?;
         next.record_dropped_secrets(current);
         next.record_retired_passwords(current);
+        next.record_retired_keys(current);
         sign(&next, &key)
     }
 

@@ -63,6 +63,7 @@ fn users_log_in_with_passwords_and_their_own_keys() {
     password_is_stored_as_a_hash_that_stays_while_it_matches(&forest);
     only_user_add_brings_back_a_replaced_or_removed_password(&forest);
     key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_deny_list(&forest);
+    only_user_add_brings_back_a_rotated_key(&forest);
 }
 
 fn password_is_stored_as_a_hash_that_stays_while_it_matches(forest: &LoginFixture) {
@@ -136,6 +137,24 @@ fn only_user_add_brings_back_a_replaced_or_removed_password(forest: &LoginFixtur
     let output = run_with_timeout(command.env("SHOP_PASSWORD", "third"));
     assert!(output.status.success(), "{output:?}");
     assert_eq!(forest.apply(spec, "third")["result"], "unchanged");
+}
+
+fn only_user_add_brings_back_a_rotated_key(forest: &LoginFixture) {
+    let [old, new] = [(); 2].map(|()| KeyPair::new_user());
+    let apply = |key: &KeyPair| {
+        let spec =
+            format!("name: grove\nusers: {{ shop: {{ keys: [{}], unrestricted: true }} }}", key.public_key());
+        forest.apply(&spec, "")
+    };
+    assert_eq!([apply(&old), apply(&new)].map(|report| report["result"].clone()), ["applied"; 2]);
+
+    let next = apply(&old)["error"]["next"].as_str().unwrap().to_owned();
+    assert!(forest.connect_with_key(&old).is_none());
+
+    let command = next.rsplit('`').nth(1).unwrap().replace('\'', "");
+    forest.cli.run_ok(&command.split(' ').skip(1).collect::<Vec<_>>());
+    assert!(forest.connect_with_key(&old).is_some());
+    assert_eq!(apply(&old)["result"], "unchanged");
 }
 
 fn key_is_rotated_without_an_outage_and_its_user_keeps_to_its_queue_group_and_deny_list(

@@ -25,6 +25,7 @@ fn servers_follow_the_ssh_keys_of_the_spec() {
 
     doctor_finds_a_missing_key_and_apply_restores_it(&cloud, &cli);
     removal_needs_prune_and_keeps_foreign_keys(&cloud, &cli);
+    earlier_file_brings_a_removed_key_back_only_with_its_fingerprint(&cloud, &cli);
     recreation_installs_the_devices_key_and_none_from_the_backup(&cloud, &cli);
 }
 
@@ -55,6 +56,23 @@ fn removal_needs_prune_and_keeps_foreign_keys(cloud: &SimulatedCloud, cli: &Oper
 
     assert_files(cloud, &format!("{foreign}{}\n{}\n", cli.ssh_key(), keys[0]));
     assert_eq!(cloud.api.project().resources("ssh_keys").len(), 2);
+}
+
+fn earlier_file_brings_a_removed_key_back_only_with_its_fingerprint(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
+    let phone = ssh_key_of("phone");
+    let keys = [cli.ssh_key(), phone.clone()];
+    let has_root = || fs::read_to_string(&key_files(cloud)[0]).unwrap().contains(&phone.base64());
+
+    let refusal = apply(cli, &keys, &["--prune"]).assert_exit_code(2).json()["error"].to_string();
+    assert!(refusal.contains(&format!("--reinstate-ssh-key {}", phone.fingerprint())), "{refusal}");
+    assert!(!has_root());
+
+    apply(cli, &keys, &["--prune", "--reinstate-ssh-key", &phone.fingerprint()]).assert_exit_code(0);
+    assert!(has_root());
+    assert_eq!(apply(cli, &keys, &[]).assert_exit_code(0).json()["result"], "unchanged");
 }
 
 fn recreation_installs_the_devices_key_and_none_from_the_backup(

@@ -94,6 +94,7 @@ pub(crate) fn fresh_instance<'a>(
         keep_infrastructure(previous, &mut document);
         document.record_dropped_secrets(previous);
         document.retired_passwords.clone_from(&previous.retired_passwords);
+        document.retired_keys.clone_from(&previous.retired_keys);
     }
 
     for (node, key) in members {

@@ -6,6 +6,8 @@ use crate::executables;
 
 /// The version of the newest nats-server in the tests, [`server`].
 pub const NEWEST_VERSION: &str = "2.15.1";
+/// The version of the nats-server that can be upgraded directly to the newest, [`previous`].
+pub const PREVIOUS_VERSION: &str = "2.14.6";
 /// The version of the oldest supported nats-server in the tests, [`oldest_supported`].
 pub const OLDEST_SUPPORTED_VERSION: &str = "2.12.8";
 /// The version of the nats-server that the tested NimsForest embeds, [`nimsforest_embedded`].
@@ -20,6 +22,15 @@ pub const UNSUPPORTED_VERSION: &str = "2.11.11";
 #[must_use]
 pub fn server() -> PathBuf {
     pinned_binary(NEWEST_VERSION, "make test")
+}
+
+/// Returns the path of a nats-server of the minor version between the oldest and the newest. No upgrade may skip it.
+///
+/// # Panics
+/// Panics if the binary is not installed.
+#[must_use]
+pub fn previous() -> PathBuf {
+    pinned_binary(PREVIOUS_VERSION, "make test")
 }
 
 /// Returns the path of a nats-server of the oldest supported minor version, which is also the one that NimsForest

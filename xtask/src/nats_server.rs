@@ -40,6 +40,8 @@ const SOURCES: [NatsServerDownloadSource; 3] = [
 pub(crate) enum PinnedNatsServerVersion {
     /// The newest pinned nats-server version, which the demo and the tests use by default.
     Newest,
+    /// The minor version before the newest, through which an upgrade from the oldest must go.
+    Previous,
     /// The oldest supported nats-server minor version, which is also the one that NimsForest embeds.
     OldestSupported,
     /// The exact version that the tested NimsForest embeds. The fake NimsForest runs it.
@@ -48,12 +50,15 @@ pub(crate) enum PinnedNatsServerVersion {
 
 impl PinnedNatsServerVersion {
     /// The versions that `make test` needs.
-    pub(crate) const SUPPORTED: [Self; 3] = [Self::Newest, Self::OldestSupported, Self::NimsforestEmbedded];
+    pub(crate) const SUPPORTED: [Self; 4] =
+        [Self::Newest, Self::Previous, Self::OldestSupported, Self::NimsforestEmbedded];
 
     fn version(self) -> NatsVersion {
         match self {
             Self::Newest => nats_release::DEFAULT_VERSION,
-            Self::OldestSupported => nats_release::NIMSFOREST_VERSION,
+            Self::Previous => NatsVersion::new(2, 14, 6),
+            // Neither Debian nor PyPI has a later patch release.
+            Self::OldestSupported => NatsVersion::new(2, 12, 8),
             Self::NimsforestEmbedded => NatsVersion::new(2, 12, 3),
         }
     }

@@ -250,9 +250,15 @@ impl NodeBinariesUpgradeCommand<'_> {
                 .await?;
         }
         let downgrade_guard = StoreDowngradeGuard::for_engine(self.settings, &BinaryVersionCache::default());
-        let check = spawn_blocking(move || match downgrade && dry_run {
-            true => downgrade_guard.check_downgrade_acceptable(&candidate),
-            false => downgrade_guard.check_candidate(&candidate, &display_url),
+        let is_rollback = request.restart.is_rollback;
+        let check = spawn_blocking(move || {
+            if !is_rollback {
+                downgrade_guard.check_upgrade_path(&candidate)?;
+            }
+            match downgrade && dry_run {
+                true => downgrade_guard.check_downgrade_acceptable(&candidate),
+                false => downgrade_guard.check_candidate(&candidate, &display_url),
+            }
         });
         Ok(check.await.map_err(|err| agent_update_error(&err.to_string()))??)
     }

@@ -51,7 +51,7 @@ pub(crate) fn recorded_version(path: &Path) -> Option<NatsVersion> {
 ///
 /// # Errors
 /// Fails with `engine_downgrade`, naming both versions, or with `engine_unsupported` if the server is too old for any
-/// forest.
+/// forest or skips a minor version.
 pub async fn check_join_version(
     registry: &Registry,
     forest: &ForestId,
@@ -61,7 +61,7 @@ pub async fn check_join_version(
     new_version.require_supported(binary.display())?;
     let Some(newest) = registry.engine_version(forest) else { return Ok(()) };
     if new_version >= newest {
-        return Ok(());
+        return require_no_skipped_minor(newest, new_version);
     }
     let message = format!(
         "forest {forest} runs nats-server {newest}, but the binary for new nodes, {}, is {new_version} and \
@@ -109,7 +109,7 @@ impl PreUpgradeForestState {
     ///
     /// # Errors
     /// Fails with `engine_downgrade`, naming the first affected node and the remedy, or with `agent_unreachable` if a
-    /// store's version is unknown and could be newer.
+    /// store's version is unknown and could be newer. Fails with `engine_unsupported` if a node would skip a minor version.
     pub fn check_target_version(
         &self,
         new_version: NatsVersion,
@@ -127,6 +127,10 @@ impl PreUpgradeForestState {
             );
             let next = "retry once `morpheus status FOREST` shows the node as healthy";
             return Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
+        }
+
+        if let Some(oldest) = self.store_versions.values().min() {
+            require_no_skipped_minor(*oldest, new_version)?;
         }
 
         for (node, newest) in &self.store_versions {
@@ -178,6 +182,16 @@ impl PreUpgradeForestState {
         }
         Ok(())
     }
+}
+
+fn require_no_skipped_minor(current: NatsVersion, new_version: NatsVersion) -> Result<(), CliError> {
+    let Some(next_version) = current.step_before(new_version) else { return Ok(()) };
+    let message = format!(
+        "nats-server supports upgrades by one minor version at a time, so {current} cannot go directly to {new_version}; \
+         nothing was changed"
+    );
+    let next = format!("first run `morpheus upgrade FOREST --engine-version {next_version}`");
+    Err(CliError::new(Reason::EngineUnsupported, message).with_next(next))
 }
 
 fn downgrade_error(node: &NodeId, newest: NatsVersion, new_version: NatsVersion, cause: &str) -> CliError {
@@ -267,7 +281,7 @@ mod tests {
                 Some(&streams),
             )
         };
-        assert_eq!(allows("2.12.8", "2.15.1", false), Ok(()));
+        assert_eq!(allows("2.12.8", "2.14.6", false), Ok(()));
         assert_eq!(allows("2.15.1", "2.14.6", true), Ok(()));
         for new_version in ["2.14.6", "2.12.8"] {
             let error = allows("2.15.1", new_version, false).unwrap_err();
@@ -276,7 +290,7 @@ mod tests {
         }
         let unknown_store_nodes = vec!["n-2".parse().unwrap()];
         let partly_unknown =
-            PreUpgradeForestState { unknown_store_nodes: unknown_store_nodes.clone(), ..baseline("2.12.8") };
+            PreUpgradeForestState { unknown_store_nodes: unknown_store_nodes.clone(), ..baseline("2.14.6") };
         assert_eq!(
             partly_unknown.check_target_version("2.15.1".parse().unwrap(), false, Some(&streams)),
             Ok(()),
@@ -289,6 +303,15 @@ mod tests {
             Reason::AgentUnreachable
         );
         assert!(baseline("2.15.1").check_target_version("2.14.6".parse().unwrap(), true, None).is_err());
+    }
+
+    #[test]
+    fn upgrade_that_skips_a_minor_version_names_the_release_to_install_first() {
+        let error =
+            baseline("2.12.8").check_target_version("2.15.1".parse().unwrap(), true, None).unwrap_err();
+
+        assert_eq!(error.reason, Reason::EngineUnsupported);
+        assert!(error.next_step().unwrap().contains("--engine-version 2.14.6"), "{error}");
     }
 
     #[test]

@@ -72,6 +72,9 @@ const API_LEVELS: [(NatsVersion, u32); 4] = [
     (NatsVersion::new(2, 12, 0), 2),
 ];
 
+/// A tested release of each minor version after the oldest supported one. There is no 2.13.
+const UPGRADE_STEPS: [NatsVersion; 2] = [NatsVersion::new(2, 14, 6), NatsVersion::new(2, 15, 1)];
+
 impl NatsVersion {
     /// Creates a version.
     #[must_use]
@@ -119,6 +122,16 @@ impl NatsVersion {
     #[must_use]
     pub fn has_same_minor(self, other: Self) -> bool {
         (self.major, self.minor) == (other.major, other.minor)
+    }
+
+    /// Returns the release to install first if an upgrade from this version to `target` would skip a minor version, which
+    /// upstream does not support.
+    #[must_use]
+    pub fn step_before(self, target: Self) -> Option<Self> {
+        let known =
+            UPGRADE_STEPS.into_iter().find(|step| step.major == self.major && step.minor > self.minor);
+        let step = known.unwrap_or(Self::new(self.major, self.minor.saturating_add(1), 0));
+        if target.major == step.major && target.minor > step.minor { Some(step) } else { None }
     }
 
     /// Returns `major.minor`, such as `2.15`.
@@ -186,5 +199,20 @@ mod tests {
         assert_eq!(read("v2.12.3"), Some(version("2.12.3")));
         assert_eq!(read("(devel)"), None);
         assert_eq!(read("v2.0.0-00010101000000-000000000000"), None);
+    }
+
+    #[test]
+    fn upgrade_needs_a_step_only_if_it_skips_a_minor_version() {
+        for (current, target, step) in [
+            ("2.12.3", "2.12.8", None),
+            ("2.12.8", "2.14.0", None),
+            ("2.12.8", "2.15.1", Some("2.14.6")),
+            ("2.14.0", "2.16.2", Some("2.15.1")),
+            ("2.15.1", "2.17.0", Some("2.16.0")),
+            ("2.15.1", "2.12.8", None),
+        ] {
+            let [current, target] = [current, target].map(|text| text.parse::<NatsVersion>().unwrap());
+            assert_eq!(current.step_before(target).map(|step| step.to_string()).as_deref(), step);
+        }
     }
 }

@@ -107,7 +107,7 @@ fn sighup_executes_the_new_agent_binary_without_restarting_the_engine() {
 #[ignore = "slow: make test-slow"]
 fn upgrade_downloads_verifies_and_starts_new_binaries() {
     let new = &nats::server();
-    let old = &nats::oldest_supported();
+    let old = &nats::previous();
     let sha256 = |path: &Path| {
         let digest = Sha256::digest(fs::read(path).unwrap());
         digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>()

@@ -120,7 +120,8 @@ fn requests_report_a_missing_daemon_an_unknown_state_format_and_a_missing_config
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn upgrade_outlives_its_caller_and_can_be_repeated_and_rolled_back() {
-    let (old_engine, new_engine) = (&nats::oldest_supported(), &nats::server());
+    let old_engine = &nats::previous();
+    let new_engine = &nats::server();
     let node = start_node(old_engine);
     let (old_agent, new_agent) = (&agent_binary(), &node.path("newer"));
     fs::write(new_agent, [fs::read(old_agent).unwrap(), b"newer".into()].concat()).unwrap();

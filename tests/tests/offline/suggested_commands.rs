@@ -73,7 +73,7 @@ fn sample_argument(word: &str) -> String {
         "URL" => "https://example.com/binary".to_owned(),
         "HEX" => "0".repeat(64),
         "{flags}" => "--leave-behind=ORDERS".to_owned(),
-        "{newest_version}" => "2.15.1".to_owned(),
+        "{newest_version}" | "{next_version}" => "2.15.1".to_owned(),
         "{count}" => "2".to_owned(),
         "{option}" => "--engine-binary".to_owned(),
         "{forest}/latest" => "grove/latest".to_owned(),

@@ -14,7 +14,7 @@ use forest_tests::cloud::cli_host::{
 use forest_tests::cloud::{CapturedCommandOutput, CloudServerSimulationMode, SimulatedCloud};
 use forest_tests::command::RunningCommand;
 use forest_tests::executables::{built_binary, copy_executable};
-use forest_tests::nats::{self, OLDEST_SUPPORTED_VERSION};
+use forest_tests::nats::{self, PREVIOUS_VERSION};
 use forest_tests::release::ReleaseFixture;
 use forest_tests::wait::wait_until;
 
@@ -82,7 +82,7 @@ impl InstalledRelease {
         let cache = home.join(".cache/morpheus");
         fs::create_dir_all(&cache).unwrap();
         for (version, source) in
-            [(nats::NEWEST_VERSION, nats::server()), (OLDEST_SUPPORTED_VERSION, nats::oldest_supported())]
+            [(nats::NEWEST_VERSION, nats::server()), (PREVIOUS_VERSION, nats::previous())]
         {
             for (architecture, contents) in builds_by_architecture(&source) {
                 let path = cache.join(format!("nats-server-{version}-{architecture}"));
@@ -113,9 +113,9 @@ impl InstalledRelease {
     /// Upgrades the agent and the engine with the morpheus commands that `run` executes. Returns the contents of the
     /// agent that the forest must have afterwards.
     fn upgrade(&self, run: impl Fn(&str) -> CapturedCommandOutput) -> Vec<u8> {
-        let dry_run = run("upgrade grove --bundled-agent --engine-version 2.99.0 --dry-run");
+        let dry_run = run("upgrade grove --bundled-agent --engine-version 2.15.99 --dry-run");
         let go_architecture = if ARCH == "aarch64" { "arm64" } else { "amd64" };
-        assert!(dry_run.stderr.contains(&format!("v2.99.0-linux-{go_architecture}.tar.gz")), "{dry_run:?}");
+        assert!(dry_run.stderr.contains(&format!("v2.15.99-linux-{go_architecture}.tar.gz")), "{dry_run:?}");
         assert!(dry_run.stderr.contains(&format!("forest-agent-{ARCH}")), "{dry_run:?}");
         self.update_agent();
         let line = format!("upgrade grove --bundled-agent --engine-version {} --yes", nats::NEWEST_VERSION);
@@ -129,7 +129,7 @@ impl InstalledRelease {
 
     /// Writes `spec.yaml`, with the older nats-server and the given keys.
     fn write_spec(&self, keys: &str) {
-        let spec = format!("name: grove\nengine: {{ version: {OLDEST_SUPPORTED_VERSION} }}\n{keys}\n");
+        let spec = format!("name: grove\nengine: {{ version: {PREVIOUS_VERSION} }}\n{keys}\n");
         fs::write(self.home.join("spec.yaml"), spec).unwrap();
     }
 }

@@ -38,7 +38,7 @@ fn ssh_forest_is_planted_backed_up_upgraded_and_torn_down_from_macos() {
     assert_eq!(run(&verify).assert_exit_code(1).json()["error"]["reason"], "backup_corrupt");
 
     // morpheus cannot ask these servers for their versions, but a downgrade must still be refused.
-    run(&format!("upgrade grove --engine-binary {}", nats::server().display())).assert_exit_code(0);
+    run(&format!("upgrade grove --engine-binary {}", nats::previous().display())).assert_exit_code(0);
     let binaries = signed::read_binaries(&machines.path("share"), "grove");
     let refused = run(&format!("upgrade grove --engine-binary {}", nats::oldest_supported().display()));
     assert_eq!(refused.assert_exit_code(1).json()["error"]["reason"], "engine_downgrade");

@@ -73,13 +73,13 @@ fn run_every_command(home: &Path, new_machines: [&str; 2], run: impl Fn(&str) ->
     succeed(&format!("grow grove --nodes 1 {}", new_machines[0]));
     let upgrade = format!(
         "--engine-binary {} --agent-binary {}",
-        nats::server().display(),
+        nats::previous().display(),
         stripped_agent_binary().display()
     );
     succeed(&format!("upgrade grove --yes {upgrade}"));
     succeed(&format!("node replace grove grove-node-1 --yes {}", new_machines[1]));
     for node in run_afresh("status grove --json").json()["nodes"].as_array().unwrap() {
-        assert_eq!(node["health"]["engine"]["version"], nats::NEWEST_VERSION, "{node:#}");
+        assert_eq!(node["health"]["engine"]["version"], nats::PREVIOUS_VERSION, "{node:#}");
     }
     fs::write(home.join("grove.yaml"), succeed("export grove") + "users: { shop: {} }\n").unwrap();
     succeed("apply -f grove.yaml --yes");

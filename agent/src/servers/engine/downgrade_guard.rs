@@ -180,6 +180,24 @@ impl StoreDowngradeGuard {
         self.version_record()?.map_or(Ok(()), |record| self.check_version(record, candidate, &display_name))
     }
 
+    /// Checks that an upgrade to `binary` skips no minor version. A start does not check this, because a node that was
+    /// off must still be able to follow its forest.
+    ///
+    /// # Errors
+    /// Fails with `engine_unsupported`, and names the release to install first.
+    pub fn check_upgrade_path(&self, binary: &Path) -> Result<(), Fault> {
+        let Some(candidate) = self.versions.version_of(binary, self.program)? else { return Ok(()) };
+        let Some(record) = self.version_record()? else { return Ok(()) };
+        let current = record.accepted.unwrap_or(record.newest);
+        let Some(step) = current.step_before(candidate) else { return Ok(()) };
+
+        let message = format!(
+            "nats-server supports upgrades by one minor version at a time, so {current} cannot go directly to {candidate}"
+        );
+        Err(Fault::new(Reason::EngineUnsupported, message)
+            .with_remedy(format!("first upgrade all nodes to {step}")))
+    }
+
     fn check_version(
         &self,
         record: StoreWriterVersions,

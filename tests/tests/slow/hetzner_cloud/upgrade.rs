@@ -57,7 +57,7 @@ fn assert_share_has_only_current_binaries(cloud: &SimulatedCloud) {
 #[ignore = "slow: make test-slow"]
 fn upgrade_distributes_only_the_binaries_that_every_node_accepts() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    run_command(&mut cli.plant_command(&nats::oldest_supported(), &["--nodes", "2", "--name", "grove"]))
+    run_command(&mut cli.plant_command(&nats::previous(), &["--nodes", "2", "--name", "grove"]))
         .assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     agent_binary_refused_during_an_upgrade_is_not_signed(&cloud, &cli);

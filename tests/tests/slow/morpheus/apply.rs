@@ -29,7 +29,7 @@ fn kill_apply_when(cli: &LocalForestCliFixture, spec: &str, condition: impl Fn(&
 fn killed_apply_resumes_a_plant_a_grow_and_an_upgrade_without_losing_messages() {
     let cli = LocalForestCliFixture::new();
     let stored_spec = || signed::read_document(&cli.state.path().join("morpheus/local"), "grove").spec;
-    let old = format!("name: grove\nnodes: 3\nengine: {{ binary: {} }}", nats::oldest_supported().display());
+    let old = format!("name: grove\nnodes: 3\nengine: {{ binary: {} }}", nats::previous().display());
     kill_apply_when(&cli, &old, |stage| stage.starts_with("starting"));
     cli.apply_expecting("applied", &old, &[]);
     cli.wait_for_members("grove");

@@ -141,8 +141,8 @@ fn work_queue_with_sources_is_protected_from_a_refill_or_named_in_the_refusal() 
     });
     create_work_queue(&client, "finished", 0);
     create_work_queue(&client, "unfinished", 1);
-    let newest = nats::server();
-    let upgrade = ["upgrade", "grove", "--engine-binary", newest.to_str().unwrap()];
+    let newer = nats::previous();
+    let upgrade = ["upgrade", "grove", "--engine-binary", newer.to_str().unwrap()];
     let shrink = ["shrink", "grove", "grove-node-2", "grove-node-3"];
 
     for command in [&upgrade, &shrink] {
@@ -232,7 +232,7 @@ fn unannounced_loss_fails_an_upgrade_although_a_publisher_refills_the_stream() {
         "#!/bin/sh\ncase \" $* \" in *' -t '* | *witness* | *' -v '* | *--version*) ;; *) rm -rf '{}' ;; esac\n\
          exec {} \"$@\"\n",
         messages.display(),
-        nats::server().display()
+        nats::previous().display()
     );
     forest_tests::executables::write_script(&engine, &script);
 

@@ -25,7 +25,7 @@ fn every_kind_of_object_survives_all_operations_on_the_newest_server() {
 fn every_kind_of_object_survives_all_operations_on_the_oldest_supported_server() {
     let mut cli = LocalForestCliFixture::new();
     cli.engine = nats::oldest_supported();
-    run_all_operations(&cli, &nats::server());
+    run_all_operations(&cli, &nats::previous());
 }
 
 /// No command gets `--accept-data-loss`, so the scale-down is the only difference that may be announced.

@@ -183,7 +183,7 @@ fn upgrade_restarts_the_next_node_only_after_a_large_memory_stream_has_caught_up
         |all: &Vec<Option<u64>>| all.iter().all(|own| *own == all[0] && *own > Some(BATCH_SIZE));
     let full = wait_for_value("all replicas are complete", sequences, is_complete)[0];
 
-    let new = nats::server();
+    let new = nats::previous();
     std::thread::scope(|scope| {
         let upgrade =
             scope.spawn(|| cli.run(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap()]));

@@ -115,6 +115,7 @@ fn downgrade_and_upgrade_keep_messages_and_one_replica_memory_state(
     let before = describe_all();
     for (engine, version, flags) in [
         (nats::oldest_supported(), nats::OLDEST_SUPPORTED_VERSION, &["--downgrade"][..]),
+        (nats::previous(), nats::PREVIOUS_VERSION, &[]),
         (nats::server(), nats::NEWEST_VERSION, &[]),
     ] {
         let upgrade = ["upgrade", "grove", "--engine-binary", engine.to_str().unwrap()];

@@ -43,13 +43,13 @@ fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_fi
     );
     let upgrade = format!(
         "upgrade grove --engine-binary {} --agent-binary {} --yes --json",
-        nats::server().display(),
+        nats::previous().display(),
         stripped_agent_binary().display()
     );
     let _ = assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, &upgrade));
     let status = retry_until_success(&machines, "status grove --json -v");
     for node in status.json()["nodes"].as_array().unwrap() {
-        assert_eq!(node["health"]["engine"]["version"], "2.15.1", "{node:#}");
+        assert_eq!(node["health"]["engine"]["version"], nats::PREVIOUS_VERSION, "{node:#}");
     }
     let is_unencrypted = |line: &str| line.contains("GET http://") && line.contains("/health");
     assert!(

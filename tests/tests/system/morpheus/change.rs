@@ -51,7 +51,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
 #[ignore = "slow: make test-slow"]
 fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     let new = &nats::server();
-    let old = &nats::oldest_supported();
+    let old = &nats::previous();
     let mut cli = LocalForestCliFixture::new();
     cli.engine.clone_from(old);
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
@@ -123,10 +123,23 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     create_orders_stream(&client);
+
+    let (_, skipping) = cli.run(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap()]);
+    let advice = format!("`morpheus upgrade grove --engine-version {}`", nats::PREVIOUS_VERSION);
+    assert!(error_text(&skipping["error"]).contains(&advice), "{skipping:#}");
+    cli.run_ok(&[
+        "upgrade",
+        "grove",
+        "--engine-binary",
+        nats::previous().to_str().unwrap(),
+        "--timeout",
+        "120",
+    ]);
+
     let result =
         cli.run_ok(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"]);
     schema::assert_matches_schema("change", &result);
-    let versions = format!("{} → {}", nats::OLDEST_SUPPORTED_VERSION, nats::NEWEST_VERSION);
+    let versions = format!("{} → {}", nats::PREVIOUS_VERSION, nats::NEWEST_VERSION);
     assert_eq!(result["changes"][0]["detail"], versions, "{result:#}");
     assert_eq!(cli.engine_versions("grove"), [nats::NEWEST_VERSION; 3]);
     assert_eq!(result["data_safety"]["regressions"], serde_json::json!([]), "{result:#}");

@@ -46,7 +46,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 fn run_lifecycle(cli: &BenchmarkCliSandbox) -> anyhow::Result<LabeledDurations> {
     let new_binary = nats::server().display().to_string();
-    let old_binary = nats::oldest_supported().display().to_string();
+    let old_binary = nats::previous().display().to_string();
     cli.run_morpheus(&["plant", "local", "medium", "--name", "bench", "--engine-binary", &old_binary])?;
     let addresses: Vec<_> =
         cli.node_addresses("bench")?.into_iter().map(|ip| SocketAddr::new(ip, 4222)).collect();

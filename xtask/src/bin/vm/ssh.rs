@@ -75,9 +75,9 @@ pub(super) fn run(
     operator.configure_storage_box()?;
 
     let agent = fixture.agent();
-    let oldest = nats::oldest_supported();
+    let previous = nats::previous();
     let plant = ["plant", "ssh", DESTINATION, "--name", FOREST, "--timeout", "15m"];
-    operator.run(&plant, &[("--agent-binary", &agent), ("--engine-binary", &oldest)])?;
+    operator.run(&plant, &[("--agent-binary", &agent), ("--engine-binary", &previous)])?;
     let logins = guest.sh("journalctl --no-pager -o cat -u ssh | grep -c 'Accepted publickey for ops'")?;
     ensure!(logins == "1", "plant logged in {logins} times");
     let state = unit_property(guest, "ActiveState")?;

@@ -79,7 +79,7 @@ pub(crate) fn run_upgrade() -> anyhow::Result<()> {
     let new_server = nats::server().display().to_string();
     let mut durations = Vec::new();
     for build in builds_to_compare() {
-        let (cli, login) = plant(&build, &nats::oldest_supported())?;
+        let (cli, login) = plant(&build, &nats::previous())?;
         let upgrade = || cli.run_morpheus(&["upgrade", "bench", "--engine-binary", &new_server]);
         let measurement = measure(&login, &ALL_NODES, upgrade)?;
         print_rows(build.name, &measurement);

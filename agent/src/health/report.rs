@@ -210,6 +210,11 @@ fn build_crash_report(exit: &LastEngineExit, wall_clock: Timestamp) -> Option<En
 
 fn build_engine_report(node_status: &NodeStatus, wall_clock: Timestamp) -> EngineProcessStatusReport {
     let engine = &node_status.engine;
+    let auxiliary_crashes = engine
+        .auxiliary_crashes
+        .iter()
+        .filter_map(|(server, exit)| Some(((*server).to_owned(), build_crash_report(exit, wall_clock)?)));
+
     EngineProcessStatusReport {
         kind: engine.properties.name.to_owned(),
         version: engine.version.clone(),
@@ -217,6 +222,7 @@ fn build_engine_report(node_status: &NodeStatus, wall_clock: Timestamp) -> Engin
         restarts: engine.restarts,
         last_exit: engine.last_exit.clone(),
         last_crash: engine.last_crash.as_ref().and_then(|exit| build_crash_report(exit, wall_clock)),
+        auxiliary_crashes: auxiliary_crashes.collect(),
         log_tail: engine.log_tail.to_vec(),
     }
 }

@@ -178,6 +178,8 @@ pub struct EngineStatus {
     pub last_exit: Option<LastEngineExit>,
     /// The most recent exit that the agent did not ask for.
     pub last_crash: Option<LastEngineExit>,
+    /// The most recent such exits of the witness and the ingress server, by the name of their step.
+    pub auxiliary_crashes: BTreeMap<&'static str, LastEngineExit>,
     pub log_tail: Arc<[String]>,
     /// The load that the engine last reported.
     pub load: EngineLoad,

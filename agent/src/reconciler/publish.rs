@@ -1,9 +1,11 @@
 //! Publishes the reconciler's state as the node status, events, systemd's status line and log messages.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::time::round_to_seconds;
 use forest_core::health::{
@@ -44,6 +46,7 @@ pub(super) struct NodeStatusPublisher {
     systemd: systemd::SystemdNotifier,
     status_line: String,
     event_detector: NodeEventDetector,
+    auxiliary_crashes: BTreeMap<&'static str, LastEngineExit>,
     /// Whether, at the previous publish, the founder was waiting for the nodes that were planted with it.
     was_awaiting_bootstrap_peers: bool,
 }
@@ -55,6 +58,7 @@ impl NodeStatusPublisher {
             systemd,
             status_line: String::new(),
             event_detector: NodeEventDetector::default(),
+            auxiliary_crashes: BTreeMap::new(),
             was_awaiting_bootstrap_peers: false,
         }
     }
@@ -127,6 +131,7 @@ impl NodeStatusPublisher {
                 restarts: engine.restarts,
                 last_exit: engine.last_exit.clone(),
                 last_crash: engine.last_crash.clone(),
+                auxiliary_crashes: self.auxiliary_crashes.clone(),
                 log_tail: engine.log_tail.iter().cloned().collect(),
                 load,
                 cpu_history,
@@ -166,8 +171,14 @@ impl NodeStatusPublisher {
         self.outputs.status_updates.send_replace(Arc::new(node_status));
     }
 
-    /// Records an event if the server that `step` manages has been restarted after a crash.
+    /// Records the last crash of the server that `step` manages, and an event once it has been restarted.
     pub(super) fn record_server_status(&mut self, step: ReconcileStepName, status: &ChildProcessStatus) {
+        if step != ReconcileStepName::Engine
+            && let Some(crash) = &status.last_crash
+        {
+            self.auxiliary_crashes.insert(step.as_str(), crash.clone());
+        }
+
         if let Some(event) = self.event_detector.observe_server(step, status) {
             self.outputs
                 .status_updates

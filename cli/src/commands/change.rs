@@ -443,6 +443,9 @@ impl ChangeReport {
                 .map(|node| vec![node.node_id.to_string(), node.ip.clone(), node.status.to_string()]);
             self.add_line(&render_table(&["node", "address", "status"], rows));
         }
+        for crash in &results.crashes {
+            self.add_line(&crash.render(&self.forest_id));
+        }
         for line in &results.tasks.lines {
             self.add_line(line);
         }

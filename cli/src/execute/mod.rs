@@ -141,6 +141,8 @@ pub(crate) struct ExecutionResults {
     /// The streams that a rescue has emptied because only the lost nodes had them, or `null` if there was no rescue or
     /// they could not be listed.
     pub(crate) emptied_streams: Option<Vec<String>>,
+    /// The servers that crashed while nodes were restarted, upgraded or reconfigured. Their agents have restarted them.
+    pub(crate) crashes: Vec<roll::crashes::ServerCrash>,
     #[serde(skip)]
     pub(crate) tasks: TaskResults,
 }

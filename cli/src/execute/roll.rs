@@ -9,6 +9,7 @@
 //! checks against that state again. A rollback checks the gates only after the last node, because a stream that the
 //! change has stopped may need several nodes to be back.
 
+pub(super) mod crashes;
 mod engine_files;
 mod reboot;
 mod turn;
@@ -20,6 +21,7 @@ use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::HealthCheckName;
 use forest_core::nats::meta_voters::MetaVoters;
 use futures::future::try_join_all;
+use tokio::time::Instant;
 
 use crate::error::CliError;
 use crate::execute::roll::turn::NodeTurn;
@@ -33,14 +35,38 @@ use crate::ui::progress::ProgressReporter;
 /// Maximum wait for a server that is starting, before it counts as down.
 const SERVER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Runs `roll`, and adds the servers that have crashed meanwhile to the results.
 pub(super) async fn roll(
     executor: &mut Executor<'_>,
     roll: &RollingChange,
     progress: &mut ProgressReporter,
 ) -> Result<(), OperationError> {
+    let began_at = Instant::now();
+    let result = take_turns(executor, roll, began_at, progress).await;
+
+    // A failure names its own cause, and its rollback must not wait for silent nodes.
+    if result.is_ok() {
+        for report in executor.forest.health_reports().await.iter().flatten() {
+            crashes::collect(&mut executor.results.crashes, report, began_at.elapsed());
+        }
+    }
+    result
+}
+
+async fn take_turns(
+    executor: &mut Executor<'_>,
+    roll: &RollingChange,
+    began_at: Instant,
+    progress: &mut ProgressReporter,
+) -> Result<(), OperationError> {
     let mut unchecked = Vec::new();
     for batch in batches(roll) {
         let turns = try_join_all(batch.iter().map(|node| NodeTurn::begin(executor, roll, node))).await?;
+        // An agent forgets the crashes when it is upgraded, or when its machine reboots.
+        for report in turns.iter().filter_map(NodeTurn::report_before) {
+            crashes::collect(&mut executor.results.crashes, report, began_at.elapsed());
+        }
+
         if let NodeChange::ServerConfig { .. } = roll.change {
             executor
                 .sign(|document| {

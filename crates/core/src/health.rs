@@ -294,6 +294,9 @@ pub struct EngineProcessStatusReport {
     pub last_exit: Option<LastEngineExit>,
     /// The most recent exit that the agent did not ask for, or `null` if it has noticed none since it started.
     pub last_crash: Option<EngineCrashReport>,
+    /// The most recent crashes of this node's other servers, with the keys `witness` and `ingress`. It is absent if there is none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub auxiliary_crashes: BTreeMap<String, EngineCrashReport>,
     /// The engine's last log lines, oldest first. Empty for untrusted callers.
     pub log_tail: Vec<String>,
 }

@@ -90,6 +90,10 @@ impl<'a> NodeTurn<'a> {
         &self.target.node
     }
 
+    pub(super) fn report_before(&self) -> Option<&HealthReport> {
+        self.before.as_ref()
+    }
+
     pub(super) fn was_down(&self) -> bool {
         !self.before.as_ref().is_some_and(is_engine_running)
     }

@@ -30,6 +30,9 @@ use super::state_machine::{
 use super::status::{ChildProcessPhase, ChildProcessStatus};
 use super::{env_marker, spawn_lock};
 
+/// The code with which a Go program exits after a panic or a fatal error.
+const GO_PANIC_EXIT_CODE: i32 = 2;
+
 /// The dependencies and settings of a supervisor task.
 pub(super) struct SupervisorDeps {
     pub(super) name: String,
@@ -277,9 +280,11 @@ impl SupervisorTask {
         let ProcessExit { code, signal } = exit;
         let child = self.deps.name.as_str();
         let pid = process.pid();
-        if matches!(self.state.phase, SupervisorPhase::Stopping { .. }) {
+        // A server can also panic while it shuts down.
+        let has_panicked = code == Some(GO_PANIC_EXIT_CODE);
+        if !has_panicked && matches!(self.state.phase, SupervisorPhase::Stopping { .. }) {
             tracing::info!(child, pid, code, signal, "child process stopped on request");
-        } else if self.state.exit_expected {
+        } else if !has_panicked && self.state.exit_expected {
             tracing::info!(child, pid, code, signal, "child process exited for a planned restart");
         } else {
             tracing::warn!(child, pid, code, signal, "child process exited unexpectedly");

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -127,14 +128,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let (_, skipping) = cli.run(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap()]);
     let advice = format!("`morpheus upgrade grove --engine-version {}`", nats::PREVIOUS_VERSION);
     assert!(error_text(&skipping["error"]).contains(&advice), "{skipping:#}");
-    cli.run_ok(&[
-        "upgrade",
-        "grove",
-        "--engine-binary",
-        nats::previous().to_str().unwrap(),
-        "--timeout",
-        "120",
-    ]);
+    upgrade_reports_a_server_that_crashes_once(&cli, &nats::previous());
 
     let result =
         cli.run_ok(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"]);
@@ -162,6 +156,24 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     assert_eq!(cli.processes(), before, "a refused upgrade restarted processes");
     assert_eq!(orders_message_count(&client), MESSAGE_COUNT);
     cli.run_ok(&["teardown", "grove"]);
+}
+
+/// Upgrades to a script that runs `server`, except that its first start in the forest exits as after a panic.
+fn upgrade_reports_a_server_that_crashes_once(cli: &LocalForestCliFixture, server: &Path) {
+    let script = cli.state.path().join("crashing-server");
+    let marker = cli.state.path().join("has-crashed");
+    let text = format!(
+        "#!/bin/sh\ncase \" $* \" in *' -t '* | *' -v '* | *--version*) ;; *) mkdir {} && exit 2 ;; esac\nexec {} \"$@\"\n",
+        marker.display(),
+        server.display()
+    );
+    forest_tests::executables::write_script(&script, &text);
+
+    let result =
+        cli.run_ok(&["upgrade", "grove", "--engine-binary", script.to_str().unwrap(), "--timeout", "120"]);
+
+    let [crash] = result["crashes"].as_array().unwrap().as_slice() else { panic!("{result:#}") };
+    assert_eq!((&crash["server"], &crash["exit"]["code"]), (&"engine".into(), &2.into()), "{result:#}");
 }
 
 #[test]

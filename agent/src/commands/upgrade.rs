@@ -13,7 +13,7 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::health::HealthReport;
+use forest_core::health::{HealthReport, NimsforestRole};
 use forest_core::output::UpgradeOutput;
 use forest_core::rpc::Upgrade;
 use forest_core::streams::ServerOperation;
@@ -39,8 +39,9 @@ use crate::host::state_file::{StateFileKind, format};
 use crate::servers::engine::binary::{BinaryInspector, check_executable};
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path};
-use crate::servers::engine::require_configured_engine;
+use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::version::BinaryVersionCache;
+use crate::servers::engine::{configured_engine, require_configured_engine};
 
 /// The extension under which a replaced agent binary is kept.
 const PREVIOUS_EXTENSION: &str = "before";
@@ -53,8 +54,13 @@ pub(super) fn run(
     args: &UpgradeArgs,
 ) -> CommandResult {
     let restart = args.safety.restart_options(args.wait, args.downgrade);
-    let request =
-        Upgrade { agent: args.agent(), engine: args.engine(), restart, dry_run: args.safety.dry_run };
+    let request = Upgrade {
+        agent: args.agent(),
+        engine: args.engine(),
+        standby: None,
+        restart,
+        dry_run: args.safety.dry_run,
+    };
     if request.agent.is_none() && request.engine.is_none() {
         let error = "nothing to upgrade";
         return Err(AgentCliCommandError::new(Reason::Usage, error)
@@ -98,11 +104,20 @@ pub(super) fn perform(
     if request.dry_run {
         return block_on(upgrade.check_binaries(request))?.map(|()| report);
     }
-    if request.engine.as_ref().is_some_and(|engine| report.binaries.engine != Some(engine.sha256.to_string()))
-    {
+    if restarts_engine(request, &report) {
         restart::approve(settings, request.restart)?;
     }
     block_on(upgrade.run(request, cancel))?
+}
+
+/// Returns whether `request` restarts the engine of the node that has sent `report`.
+fn restarts_engine(request: &Upgrade, report: &HealthReport) -> bool {
+    let is_new = |download: &Option<BinaryDownloadUrlAndDigest>, running: &Option<String>| {
+        download.as_ref().is_some_and(|download| *running != Some(download.sha256.to_string()))
+    };
+    let runs_standby_binary = report.role != NimsforestRole::Active || report.witness;
+    is_new(&request.engine, &report.binaries.engine)
+        || (runs_standby_binary && is_new(&request.standby, &report.binaries.standby))
 }
 
 /// Takes the lock that serializes upgrades, remounts and removals of dead nodes. Waits for it, because an upgrade started by a CLI that has
@@ -137,6 +152,51 @@ pub(super) fn rewrite_config(config: &Path, text: &str) -> Result<(), atomic_fil
     atomic_file::write_atomic(config, text.as_bytes(), mode)
 }
 
+/// A binary that the daemon downloads as agent.yaml says.
+#[derive(Clone, Copy)]
+enum ServerBinary {
+    Engine,
+    /// The nats-server beside NimsForest.
+    Standby,
+}
+
+impl ServerBinary {
+    fn named_in(request: &Upgrade) -> impl Iterator<Item = (Self, &BinaryDownloadUrlAndDigest)> {
+        let engine = request.engine.iter().map(|download| (Self::Engine, download));
+        engine.chain(request.standby.iter().map(|download| (Self::Standby, download)))
+    }
+
+    fn path(self, settings: &AgentSettings) -> PathBuf {
+        match self {
+            Self::Engine => settings.engine.binary.clone(),
+            Self::Standby => settings.auxiliary_binary().path,
+        }
+    }
+
+    fn download_mut(self, settings: &mut AgentSettings) -> Option<&mut BinaryDownloadUrlAndDigest> {
+        match self {
+            Self::Engine => settings.engine.download.as_mut(),
+            Self::Standby => settings.engine.server.as_mut()?.download.as_mut(),
+        }
+    }
+
+    fn manual_edit_fault(self, config: &Path) -> Fault {
+        let section = match self {
+            Self::Engine => "engine",
+            Self::Standby => "engine.server",
+        };
+        let message = format!(
+            "failed to update {section}.download in {}: it is missing, or cannot be edited automatically",
+            config.display()
+        );
+        let remedy = format!(
+            "set {section}.download manually, or omit it and install the new binary at {section}.binary; then run \
+             `forest-agent restart`"
+        );
+        Fault::new(Reason::NotSupported, message).with_remedy(remedy)
+    }
+}
+
 struct NodeBinariesUpgradeCommand<'a> {
     settings: &'a AgentSettings,
     config: &'a Path,
@@ -146,10 +206,8 @@ struct NodeBinariesUpgradeCommand<'a> {
 impl NodeBinariesUpgradeCommand<'_> {
     /// Fetches and checks the binaries of a dry run.
     async fn check_binaries(&self, request: &Upgrade) -> Result<(), AgentCliCommandError> {
-        if let Some(engine) = &request.engine {
-            self.check_engine_compatible(engine, request).await?;
-            self.config_with_download(engine)?;
-        }
+        self.check_servers(request).await?;
+        self.config_with_downloads(request)?;
         if let Some(agent) = &request.agent {
             let target = self.executable_path()?;
             if !has_digest(&target, agent).await? {
@@ -165,30 +223,29 @@ impl NodeBinariesUpgradeCommand<'_> {
         request: &Upgrade,
         cancel: &CancellationToken,
     ) -> Result<HealthReport, AgentCliCommandError> {
-        let Upgrade { agent, engine, .. } = request;
-        if let Some(engine) = engine {
-            self.check_engine_compatible(engine, request).await?;
-        }
+        let Upgrade { agent, restart, .. } = request;
+        self.check_servers(request).await?;
 
         let mut replaced = None;
         if let Some(agent) = agent {
             replaced = self.replace_agent(agent).await?;
         }
         let mut needs_reload = agent.is_some() && self.daemon_executable()? != self.executable_path()?;
-        if let Some(engine) = engine {
-            if let Some(text) = self.config_with_download(engine)? {
-                rewrite_config(self.config, &text)?;
-            }
+        if let Some(text) = self.config_with_downloads(request)? {
+            rewrite_config(self.config, &text)?;
             // A daemon that still wants the binary of a failed upgrade would install it over this one.
-            needs_reload |= self.settings.engine.download.as_ref() != Some(engine);
-            needs_reload |= !has_digest(&self.settings.engine.binary, engine).await?;
+            needs_reload = true;
+        }
+        for (server, download) in ServerBinary::named_in(request) {
+            needs_reload |= !has_digest(&server.path(self.settings), download).await?;
         }
         if needs_reload {
             self.reload_or_roll_back(replaced.as_deref()).await?;
         }
 
-        let engine = engine.as_ref().map(|engine| engine.sha256);
-        let finish = ControlRequest::FinishUpgrade { engine, restart: request.restart };
+        let [engine, standby] =
+            [&request.engine, &request.standby].map(|download| Some(download.as_ref()?.sha256));
+        let finish = ControlRequest::FinishUpgrade { engine, standby, restart: *restart };
         let report = cancel.run_until_cancelled(call_daemon(self.settings, finish)).await;
         let report = report.ok_or_else(|| Fault::new(Reason::Interrupted, "the caller has gone"))??;
 
@@ -201,34 +258,70 @@ impl NodeBinariesUpgradeCommand<'_> {
             // systemd starts the agent again if its unit has changed, and the caller's next request needs it.
             call_daemon::<HealthReport>(
                 self.settings,
-                ControlRequest::FinishUpgrade { engine: None, restart: request.restart },
+                ControlRequest::FinishUpgrade { engine: None, standby: None, restart: *restart },
             )
             .await?;
         }
         Ok(report)
     }
 
-    /// Checks that the new engine may run on this store. The binary is downloaded to a temporary path and queried
+    /// Checks that the new servers may run on this store. Each binary is downloaded to a temporary path and queried
     /// before anything is replaced.
-    async fn check_engine_compatible(
+    async fn check_servers(&self, request: &Upgrade) -> Result<(), AgentCliCommandError> {
+        for (server, download) in ServerBinary::named_in(request) {
+            let binary = server.path(self.settings);
+            let display_url = redact_url(&download.url);
+            let is_installed = has_digest(&binary, download).await?;
+            let path = if is_installed { binary } else { binary.with_added_extension("candidate") };
+            if !is_installed {
+                print_diagnostic(&format!("fetching {display_url}"));
+                download_to(download, &path).await?;
+            }
+
+            let result = match server {
+                ServerBinary::Engine => self.check_engine_candidate(path.clone(), display_url, request).await,
+                ServerBinary::Standby => {
+                    self.check_standby_candidate(path.clone(), &display_url, request).await
+                }
+            };
+            if !is_installed {
+                // The next upgrade overwrites a file that cannot be removed.
+                let _ = fs::remove_file(&path);
+            }
+            result?;
+        }
+        Ok(())
+    }
+
+    /// Checks that `candidate` has the minor version that NimsForest embeds. Every such release can use the store, but an
+    /// older one lacks fixes, so an outdated file must not bring it back unasked.
+    async fn check_standby_candidate(
         &self,
-        engine: &BinaryDownloadUrlAndDigest,
+        candidate: PathBuf,
+        display_url: &str,
         request: &Upgrade,
     ) -> Result<(), AgentCliCommandError> {
-        let binary = &self.settings.engine.binary;
-        let display_url = redact_url(&engine.url);
-        let is_installed = has_digest(binary, engine).await?;
-        let path = if is_installed { binary.clone() } else { binary.with_added_extension("candidate") };
-        if !is_installed {
-            print_diagnostic(&format!("fetching {display_url}"));
-            download_to(engine, &path).await?;
-        }
-        let result = self.check_engine_candidate(path.clone(), display_url, request).await;
-        if !is_installed {
-            // The next upgrade overwrites a file that cannot be removed.
-            let _ = fs::remove_file(&path);
-        }
-        result
+        check_executable(&candidate, display_url)?;
+        let allows_older = request.restart.allow_downgrade || request.restart.is_rollback;
+        let settings = self.settings.clone();
+
+        let check = spawn_blocking(move || {
+            let versions = BinaryVersionCache::default();
+            configured_engine(&settings).check_server_compatible(&settings, &versions, &candidate)?;
+
+            let installed = versions.version_of(&settings.auxiliary_binary().path, &NatsServerEngine);
+            match (installed, versions.version_of(&candidate, &NatsServerEngine)?) {
+                (Ok(Some(installed)), Some(new)) if new < installed && !allows_older => {
+                    let message = format!(
+                        "refusing to downgrade the standby server from nats-server {installed} to {new}"
+                    );
+                    let remedy = "if engine.standby_binary in the spec is outdated, update or remove it; otherwise add --downgrade";
+                    Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(remedy))
+                }
+                _ => Ok(()),
+            }
+        });
+        Ok(check.await.map_err(|err| agent_update_error(&err.to_string()))??)
     }
 
     /// Checks the kind and the version of the engine binary `candidate`. The daemon records an accepted downgrade,
@@ -330,39 +423,25 @@ impl NodeBinariesUpgradeCommand<'_> {
         Ok(staged)
     }
 
-    /// Returns the text of agent.yaml with `download` as `engine.download`, or `None` if it already has that value.
-    fn config_with_download(
-        &self,
-        download: &BinaryDownloadUrlAndDigest,
-    ) -> Result<Option<String>, AgentCliCommandError> {
+    /// Returns the text of agent.yaml with the servers' downloads of `request`, or `None` if it already has them.
+    fn config_with_downloads(&self, request: &Upgrade) -> Result<Option<String>, AgentCliCommandError> {
         let path = self.config;
-        let manual_edit_error = || {
-            let message = format!(
-                "failed to update engine.download in {}: it is missing, or cannot be edited automatically",
-                path.display()
-            );
-            let remedy = "set engine.download manually, or omit it and install the new binary at \
-                 engine.binary; then run `forest-agent restart`";
-            AgentCliCommandError::from(Fault::new(Reason::NotSupported, message).with_remedy(remedy))
-        };
-
-        let current = self.settings.engine.download.as_ref().ok_or_else(manual_edit_error)?;
-        if current == download {
-            return Ok(None);
-        }
-
-        let text = fs::read_to_string(path).map_err(|err| file_error("read", path, &err))?;
-        let edited_yaml = text
-            .replace(current.url.as_str(), download.url.as_str())
-            .replace(&current.sha256.to_string(), &download.sha256.to_string());
-
+        let mut text = fs::read_to_string(path).map_err(|err| file_error("read", path, &err))?;
         let mut desired = self.settings.clone();
-        desired.engine.download = Some(download.clone());
-        // The text replacement must not change any other setting.
-        if AgentSettings::parse(&edited_yaml, path).ok().as_ref() != Some(&desired) {
-            return Err(manual_edit_error());
+
+        for (server, download) in ServerBinary::named_in(request) {
+            let current = server.download_mut(&mut desired).ok_or_else(|| server.manual_edit_fault(path))?;
+            text = text
+                .replace(current.url.as_str(), download.url.as_str())
+                .replace(&current.sha256.to_string(), &download.sha256.to_string());
+            current.clone_from(download);
+
+            // The text replacement must not change any other setting.
+            if AgentSettings::parse(&text, path).ok().as_ref() != Some(&desired) {
+                return Err(server.manual_edit_fault(path).into());
+            }
         }
-        Ok(Some(edited_yaml))
+        Ok(if desired == *self.settings { None } else { Some(text) })
     }
 
     /// Makes the daemon reload its settings and exec the installed binary. Restores the old binary if the new agent

@@ -109,11 +109,8 @@ impl ControlOperation {
             ControlRequest::IgnoreFullDisk { timeout } => encode(self.start_on_full_disk(timeout).await),
             ControlRequest::MarkStoreLossReported => encode(self.mark_store_loss_reported().await),
             ControlRequest::AcceptDowngrade { binary } => encode(self.accept_downgrade(binary).await),
-            ControlRequest::FinishUpgrade { engine: Some(sha256), restart } => {
-                encode(self.switch_engine(sha256, restart).await)
-            }
-            ControlRequest::FinishUpgrade { engine: None, .. } => {
-                encode(Ok(self.wait_for_engine_adoption().await))
+            ControlRequest::FinishUpgrade { engine, standby, restart } => {
+                encode(self.finish_upgrade(engine, standby, restart).await)
             }
         }
     }

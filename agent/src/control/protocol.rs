@@ -72,8 +72,8 @@ pub enum ControlRequest {
     IgnoreFullDisk { timeout: Duration },
     /// Allows the older server `binary` to run on this node's store, if it can read every stream.
     AcceptDowngrade { binary: PathBuf },
-    /// Puts the engine binary with the digest `engine` into service, if there is one, and returns the health report.
-    FinishUpgrade { engine: Option<Sha256>, restart: RestartOptions },
+    /// Puts the binaries with the given digests into service, and returns the health report.
+    FinishUpgrade { engine: Option<Sha256>, standby: Option<Sha256>, restart: RestartOptions },
 }
 
 impl ControlRequest {

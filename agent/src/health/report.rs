@@ -128,7 +128,11 @@ fn build_binaries(node_status: &NodeStatus) -> RunningBinaries {
     } else {
         None
     };
-    RunningBinaries { agent: digests.agent.map(String::from), engine: engine.map(String::from) }
+    RunningBinaries {
+        agent: digests.agent.map(String::from),
+        engine: engine.map(String::from),
+        standby: digests.running_standby.map(String::from),
+    }
 }
 
 fn build_notes(node_status: &NodeStatus) -> Vec<InformationalHealthNotice> {

@@ -74,6 +74,8 @@ pub struct ObservedEngine {
     pub program: Option<(u32, &'static dyn Engine)>,
     /// File identity of the engine binary.
     pub binary_identity: Option<FileIdentity>,
+    /// File identity of the standby server's binary.
+    pub standby_binary_identity: Option<FileIdentity>,
 }
 
 impl ObservedEngine {

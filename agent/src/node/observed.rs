@@ -119,6 +119,8 @@ pub enum ObservedStateUpdate {
     Tampering(Option<Fault>),
     /// Current file identity of the engine binary.
     Binary(FileIdentity),
+    /// Current file identity of the standby server's binary.
+    StandbyBinary(FileIdentity),
     /// Number of the agent's firewall rules that are installed.
     FirewallRules(Option<u64>),
     /// The limit on local users that the firewall enforces.
@@ -236,6 +238,9 @@ impl ObservedNodeState {
             }
             ObservedStateUpdate::QuarantinedFiles(names) => self.share.quarantined_files = names.into(),
             ObservedStateUpdate::Binary(identity) => self.engine.binary_identity = Some(identity),
+            ObservedStateUpdate::StandbyBinary(identity) => {
+                self.engine.standby_binary_identity = Some(identity);
+            }
             ObservedStateUpdate::LocalUsers(report) => self.network.local_users = report,
             ObservedStateUpdate::FirewallRules(count) => self.network.firewall_rules = count,
             ObservedStateUpdate::FirewallStartBlocker(fault) => self.network.firewall_start_blocker = fault,

@@ -93,6 +93,9 @@ pub struct BinaryDigests {
     /// The process that `running_engine` describes.
     pub engine_pid: Option<u32>,
     pub running_engine: Option<Sha256>,
+    pub installed_standby: Option<Sha256>,
+    /// The installed standby binary, unless a server still runs the one before it.
+    pub running_standby: Option<Sha256>,
 }
 
 /// The identity and settings of the agent, which do not change while it runs.

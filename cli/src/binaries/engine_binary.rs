@@ -94,7 +94,7 @@ impl StandbyServerRequirement {
         Self { embedded: NatsVersion::from_go_build_info(nimsforest).ok().flatten() }
     }
 
-    /// Returns the release to download. An unknown embedded version is assumed to be the tested one.
+    /// Returns the release to download. An unknown embedded version is assumed to be of the tested minor version.
     fn release(self) -> NatsVersion {
         let is_untested = |embedded: &NatsVersion| {
             !embedded.has_same_minor(NIMSFOREST_VERSION) || *embedded > NIMSFOREST_VERSION
@@ -182,7 +182,8 @@ pub(crate) async fn find_or_download_release(
         }
     }
     let message = format!("nats-server {version} for {architecture} is not in PATH");
-    let next = "put it there, or name a binary instead of a version (engine.binary or --engine-binary)";
+    let next = "put it there, or name a binary instead of a version (engine.binary or --engine-binary, and with \
+                NimsForest, engine.standby_binary)";
     downloader
         .obtain(version, architecture, CliError::new(Reason::BinaryMissing, message).with_next(next))
         .await
@@ -231,7 +232,7 @@ mod tests {
                 "{found:?}"
             );
         }
-        for (embedded, release) in [("v2.12.3", "v2.12.8"), ("v2.14.2", "v2.14.2")] {
+        for (embedded, release) in [("v2.12.3", "v2.12.15"), ("v2.14.2", "v2.14.2")] {
             let search = embedding(embedded).find_or_download(servers[..1].to_vec(), ARCH, downloader);
             let message = search.await.unwrap_err().to_string();
             assert!(

@@ -31,17 +31,19 @@ use crate::host::atomic_file;
 pub const DEFAULT_VERSION: NatsVersion = NatsVersion::new(2, 15, 1);
 /// The nats-server version that morpheus downloads to run next to NimsForest. The agent requires the minor version that
 /// NimsForest embeds (docs/guides/nimsforest.md).
-pub const NIMSFOREST_VERSION: NatsVersion = NatsVersion::new(2, 12, 8);
+pub const NIMSFOREST_VERSION: NatsVersion = NatsVersion::new(2, 12, 15);
 /// The environment variable that replaces the base URL of nats-server releases, for example with a mirror.
 pub const BASE_URL_VARIABLE: &str = "MORPHEUS_NATS_RELEASE_URL";
 
 const OFFICIAL_BASE_URL: &str = "https://github.com/nats-io/nats-server/releases/download";
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
-/// The checksums of the default versions, in the format of [`CHECKSUMS_FILE`]. They are the ones that the NATS project
-/// pins for its container images, in <https://github.com/nats-io/nats-docker>.
+/// The checksums of the default versions and of the oldest tested one, in the format of [`CHECKSUMS_FILE`]. They are the
+/// ones that the NATS project pins for its container images, in <https://github.com/nats-io/nats-docker>.
 const PINNED_CHECKSUMS: &str = "\
 bf5edc7b1ce98e885c368cb43a886eb148dc5d0551d99f3cf6141fb5e1954c70  nats-server-v2.15.1-linux-amd64.tar.gz
 e2fbab4cad7d3c76e3052eb959570393c9d73ba756b70bf8e9eea61e9ae6d49c  nats-server-v2.15.1-linux-arm64.tar.gz
+58ab8131f819263897e2fc38e503e1b755b63bcafeecc7d12582487df48ca15e  nats-server-v2.12.15-linux-amd64.tar.gz
+b724db99fefbf8f5c808baa82819ee50350aee9734017e4a478f7e545cef3ab6  nats-server-v2.12.15-linux-arm64.tar.gz
 6abc397684567e133649688a13564ad6de786d64e88253fbb4f6a3aa8c2fca63  nats-server-v2.12.8-linux-amd64.tar.gz
 7d20e93c23924cdd5cb6ec51c92f9478c97f9c8a0dbe049dd7ab88af115d622c  nats-server-v2.12.8-linux-arm64.tar.gz
 ";

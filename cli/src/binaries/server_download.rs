@@ -26,7 +26,7 @@ pub(crate) struct NatsServerDownloader<'a> {
 }
 
 /// A nats-server binary in the cache, or in a dry run the URL from which it would be downloaded.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) enum NatsServerDownloadOutcome {
     /// The path of a verified nats-server binary on this machine.
     Cached(PathBuf),

@@ -231,7 +231,7 @@ impl BinaryWithSource {
     }
 
     /// Returns a nats-server that was found or downloaded.
-    async fn from_download(
+    pub(crate) async fn from_download(
         role: NodeBinaryKind,
         outcome: NatsServerDownloadOutcome,
         platform: &TargetPlatform,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use forest_basics::binary::EngineKind;
 use forest_basics::binary_location::BinaryLocation;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::{ExternalNatsUser, ForestDocument};
@@ -415,11 +416,22 @@ impl ApplyOperation<'_> {
         change.target.set_server_config(config);
         change.target.match_members(&spec, prune, force, &change.observed)?;
 
-        let EngineSpec { binary, version, .. } = spec.engine;
+        let EngineSpec { binary, standby_binary, version, .. } = spec.engine;
+        // The spec need not name the kind, so only now is it known what the key would select.
+        if version.is_some() && spec.engine.kind == Some(EngineKind::Nimsforest) {
+            let message = format!(
+                "engine.version applies only to nats-server, but forest {} runs NimsForest",
+                spec.name
+            );
+            let next = "set engine.binary or engine.standby_binary instead";
+            return Err(CliError::new(Reason::BinaryKind, message).with_next(next));
+        }
+
         change
             .set_binaries(UpgradeInputs {
                 agent: None,
                 engine: binary,
+                standby: standby_binary,
                 version,
                 refreshes_url: false,
                 allow_downgrade: downgrade,

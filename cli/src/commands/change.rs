@@ -8,6 +8,7 @@ mod losses;
 mod named;
 mod spec_file;
 mod ssh_keys;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod tls_ports;

@@ -30,7 +30,8 @@ pub struct UpgradeArgs {
     /// Path of the new forest-agent binary
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
-    /// Upgrade to this release of nats-server; morpheus offers to download it for the nodes' architecture
+    /// Upgrade to this release of nats-server; morpheus offers to download it for the nodes' architecture. With NimsForest,
+    /// it replaces the standby and ingress servers, and must have the minor version that NimsForest embeds
     #[arg(long, value_name = "VERSION", group = "engine")]
     pub engine_version: Option<NatsVersion>,
     /// Path of the new engine binary: nats-server or NimsForest, whichever the forest runs. NimsForest also takes an
@@ -77,6 +78,7 @@ impl UpgradeArgs {
             .set_binaries(UpgradeInputs {
                 agent,
                 engine,
+                standby: None,
                 version: self.engine_version,
                 refreshes_url: true,
                 allow_downgrade: self.downgrade,

@@ -128,7 +128,7 @@ pub(super) async fn stage_upgrade(
     let area = transport.staging_area();
 
     let restart = executor.restart_options(roll);
-    let mut request = Upgrade { agent: None, engine: None, restart, dry_run: false };
+    let mut request = Upgrade { agent: None, engine: None, standby: None, restart, dry_run: false };
     if roles.agent {
         let role = NodeBinaryKind::Agent;
         request.agent = Some(stage(&executor.forest, &cache, area, role, &binaries.agent, progress).await?);
@@ -136,6 +136,12 @@ pub(super) async fn stage_upgrade(
     if roles.engine {
         let role = NodeBinaryKind::Engine(binaries.engine_kind);
         request.engine = Some(stage(&executor.forest, &cache, area, role, &binaries.engine, progress).await?);
+    }
+    if roles.standby
+        && let Some(standby) = &binaries.witness
+    {
+        let role = NodeBinaryKind::Witness;
+        request.standby = Some(stage(&executor.forest, &cache, area, role, standby, progress).await?);
     }
     Ok(request)
 }

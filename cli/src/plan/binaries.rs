@@ -3,6 +3,7 @@
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
+use forest_core::health::NimsforestRole;
 
 use crate::error::CliError;
 use crate::observe::state::is_engine_running;
@@ -13,7 +14,8 @@ use crate::plan::{
 use crate::record::deployment::{self, SignedBinaries};
 
 impl Target {
-    /// Makes the nodes run `binaries` in the given `roles`. `version` is that of a new nats-server, if it is known.
+    /// Makes the nodes run `binaries` in the given `roles`. `version` is that of a new engine or standby server, if it
+    /// is known.
     pub(crate) fn set_binaries(
         &mut self,
         binaries: &SignedBinaries,
@@ -28,6 +30,7 @@ impl Target {
             previous: deployment::section(document)?,
             previous_version,
             allow_downgrade,
+            standby_version: None,
         };
 
         for record in document.unfinished_operations().filter(|record| document.vouches_for(record)) {
@@ -39,6 +42,7 @@ impl Target {
                     let roles = BinaryRoles {
                         agent: roles.agent || earlier.roles.agent,
                         engine: roles.engine || earlier.roles.engine,
+                        standby: roles.standby || earlier.roles.standby,
                     };
                     upgrade = BinaryUpgrade { roles, allow_downgrade, ..*earlier };
                 }
@@ -46,7 +50,9 @@ impl Target {
         }
 
         deployment::set(document, binaries);
-        if roles.engine {
+        if roles.standby {
+            upgrade.standby_version = version;
+        } else if roles.engine {
             document.spec.engine.version = version;
         }
         self.upgrade = Some(upgrade);
@@ -69,12 +75,14 @@ impl Planner<'_> {
         let version = target.document.spec.engine.version;
         let is_new_agent = signed.as_ref().is_none_or(|signed| signed.agent != wanted.agent);
         let is_new_engine = signed.as_ref().is_none_or(|signed| signed.engine != wanted.engine);
+        let is_new_standby = signed.as_ref().is_some_and(|signed| signed.witness != wanted.witness);
+        let is_new = is_new_agent || is_new_engine || is_new_standby;
 
         // A cancelled upgrade is not inherited, but may have left a node at its gate too.
         let earlier = journal::resumable_rolls(&observed.document)
             .find(|roll| matches!(roll.change, NodeChange::Binaries(_)));
         let is_rollback = upgrade.previous.as_ref().is_some_and(|previous| previous.all().eq(wanted.all()))
-            && (is_new_agent || is_new_engine || earlier.as_ref().is_some_and(|earlier| earlier.is_rollback));
+            && (is_new || earlier.as_ref().is_some_and(|earlier| earlier.is_rollback));
 
         // A node that does not say what it runs is assumed to run what was signed, if it has had its turn.
         let is_waiting = |node: &NodeId| earlier.as_ref().is_some_and(|earlier| earlier.nodes.contains(node));
@@ -95,16 +103,32 @@ impl Planner<'_> {
                 running.map_or(is_new_engine || is_waiting(node), |digest| *digest != wanted.engine.sha256);
             upgrade.roles.engine && (has_other_version || has_other_digest)
         };
+        let wanted_standby = wanted.witness.as_ref().filter(|_| upgrade.roles.standby);
+        let needs_standby = |node: &NodeId| {
+            let running = report(node).and_then(|report| report.binaries.standby.as_ref());
+            wanted_standby.is_some_and(|wanted| {
+                running.map_or(is_new_standby || is_waiting(node), |digest| *digest != wanted.sha256)
+            })
+        };
         let is_at_gate =
             |node: &NodeId| is_waiting(node) && report(node).is_some_and(|report| report.gate.is_some());
 
-        let nodes =
-            self.order_turns(|node| needs_agent(node) || needs_engine(node) || is_at_gate(node), false)?;
+        let nodes = self.order_turns(
+            |node| needs_agent(node) || needs_engine(node) || needs_standby(node) || is_at_gate(node),
+            false,
+        )?;
         let agents: Vec<NodeId> = nodes.iter().filter(|node| needs_agent(node)).cloned().collect();
         // An engine that is down reports the binary of its next start, and must be back before another one stops.
-        let is_down = |node: &NodeId| upgrade.roles.engine && !report(node).is_some_and(is_engine_running);
-        let restarted: Vec<NodeId> =
-            nodes.iter().filter(|node| needs_engine(node) || is_down(node)).cloned().collect();
+        let changes_a_server = upgrade.roles.engine || upgrade.roles.standby;
+        let is_down = |node: &NodeId| changes_a_server && !report(node).is_some_and(is_engine_running);
+        // NimsForest keeps running while its node gets another standby binary, unless the witness is there too.
+        let runs_standby_binary = |node: &NodeId| {
+            report(node).is_none_or(|report| report.role != NimsforestRole::Active || report.witness)
+        };
+        let mut restarted = nodes.clone();
+        restarted.retain(|node| {
+            needs_engine(node) || is_down(node) || (needs_standby(node) && runs_standby_binary(node))
+        });
 
         let describe_digest = |sha256: &str| format!("to the binary with SHA-256 {sha256:.12}");
         if is_new_agent || !agents.is_empty() {
@@ -113,7 +137,10 @@ impl Planner<'_> {
 
         // A new URL is signed even if it serves the same file. Otherwise a later `apply` would download it again.
         let is_new_url = signed.as_ref().is_some_and(|signed| signed.engine_url != wanted.engine_url);
-        if is_new_engine || is_new_url || !restarted.is_empty() {
+        if is_new_engine
+            || is_new_url
+            || (upgrade.roles.engine && nodes.iter().any(|node| needs_engine(node) || is_down(node)))
+        {
             let running: Vec<String> = observed.server_versions().iter().map(ToString::to_string).collect();
             let (key, detail) = match version.filter(|version| running != [version.to_string()]) {
                 Some(version) => ("engine.version", format!("{} → {version}", running.join(", "))),
@@ -121,6 +148,17 @@ impl Planner<'_> {
                 None => ("engine.binary", describe_digest(&wanted.engine.sha256)),
             };
             self.describe(ChangeAction::Change, key, detail);
+        }
+
+        if let Some(standby) = wanted_standby
+            && (is_new_standby || nodes.iter().any(needs_standby))
+        {
+            let detail = match upgrade.standby_version {
+                Some(version) if !is_rollback => format!("to nats-server {version}"),
+                _ => describe_digest(&standby.sha256),
+            };
+            let effect = "; it also runs the ingress servers, whose clients reconnect";
+            self.describe(ChangeAction::Change, "engine.standby_binary", detail + effect);
         }
 
         self.describe_restarts("agents", &agents, "; their servers keep running");

@@ -107,6 +107,9 @@ pub(crate) struct BinaryUpgrade {
     /// The spec's `engine.version` at that time.
     pub(crate) previous_version: Option<NatsVersion>,
     pub(crate) allow_downgrade: bool,
+    /// The version of a new standby server, if this command knows it. Only the plan shows it.
+    #[serde(skip)]
+    pub(crate) standby_version: Option<NatsVersion>,
 }
 
 /// The binaries that an upgrade concerns.
@@ -114,6 +117,9 @@ pub(crate) struct BinaryUpgrade {
 pub(crate) struct BinaryRoles {
     pub(crate) agent: bool,
     pub(crate) engine: bool,
+    /// The nats-server beside NimsForest.
+    #[serde(default)]
+    pub(crate) standby: bool,
 }
 
 /// Nodes whose machines are created or whose agents are started. They start together, because they may need each other

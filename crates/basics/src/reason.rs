@@ -830,7 +830,8 @@ reasons! {
     BinaryMissing = "binary_missing", "install it, or specify its path";
     /// A binary is not the engine that the forest runs, such as a nats-server in place of NimsForest.
     BinaryKind = "binary_kind",
-        "pass a binary of the forest's engine, which cannot change; when you plant a forest, --forest-binary selects \
+        "pass a binary of the forest's engine, which cannot change, and NimsForest's standby server as \
+         engine.standby_binary; when you plant a forest, --forest-binary selects \
          NimsForest, and --engine-binary selects nats-server; without either, engine.kind decides";
     /// A port that a node needs is in use.
     PortTaken = "port_taken", "stop the process that uses the port";

@@ -236,6 +236,10 @@ pub struct RunningBinaries {
     pub agent: Option<String>,
     /// The digest of the running engine. On a standby node, and while the engine is down, that of the installed one.
     pub engine: Option<String>,
+    /// With NimsForest, the digest of the nats-server for the standby server, the witness and the ingress server. It is
+    /// absent while one of them still runs a binary that has been replaced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<String>,
 }
 
 /// The spec's `clients.local_users`, as a node's firewall enforces it.

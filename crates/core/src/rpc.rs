@@ -71,6 +71,7 @@ macro_rules! agent_requests {
     ($($name:literal: $request:ident -> $output:ty,)*) => {
         /// A request as it is sent: an object whose only key is the request's name and version.
         #[derive(Debug, Serialize, Deserialize)]
+        #[expect(clippy::large_enum_variant, reason = "a process handles only one request at a time")]
         pub enum AnyAgentRequest {
             $(
                 #[doc = concat!("See [`", stringify!($request), "`].")]

@@ -11,10 +11,11 @@ use forest_core::rpc::RestartOptions;
 use forest_host::signals::StopOrReloadSignal;
 use tokio::time::Instant;
 
-use super::ControlOperation;
+use super::{ControlOperation, STATUS_REMEDY};
 use crate::control::protocol::{ControlRequest, RELOAD_TIMEOUT};
+use crate::node::BinaryDigests;
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
-use crate::servers::engine::version::BinaryVersionCache;
+use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};
 
 /// Timeout for a new agent to find its engine.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,14 +71,42 @@ impl ControlOperation {
         self.wait_for_report(Instant::now() + ADOPTION_TIMEOUT, is_engine_known).await
     }
 
-    /// Waits until the reconciler has installed the engine binary with the digest `sha256`, then restarts the engine
-    /// unless it already runs that binary.
-    pub(super) async fn switch_engine(
+    /// Waits until the reconciler has installed the binaries with these digests, and then until the servers run them.
+    pub(super) async fn finish_upgrade(
+        &mut self,
+        engine: Option<Sha256>,
+        standby: Option<Sha256>,
+        options: RestartOptions,
+    ) -> Result<HealthReport, Fault> {
+        // Both come first, so that one restart serves both.
+        let is_installed = |digests: &BinaryDigests| {
+            (engine.is_none() || digests.installed_engine == engine)
+                && (standby.is_none() || digests.installed_standby == standby)
+        };
+        if !self.wait_for_digests(options.wait, is_installed).await {
+            let message = format!(
+                "the agent did not install the new binary within {} s: {}",
+                options.wait.as_secs(),
+                self.report().checks[HealthCheckName::EngineProcess].output
+            );
+            return Err(Fault::new(Reason::DownloadFailed, message));
+        }
+
+        if let Some(sha256) = engine {
+            self.switch_engine(sha256, options).await?;
+        }
+        if let Some(sha256) = standby {
+            self.switch_standby_binary(sha256, options).await?;
+        }
+        Ok(self.wait_for_engine_adoption().await)
+    }
+
+    /// Restarts the engine unless it already runs the installed binary, which has the digest `sha256`.
+    async fn switch_engine(
         &mut self,
         sha256: Sha256,
         options: RestartOptions,
     ) -> Result<HealthReport, Fault> {
-        self.wait_for_engine_binary(sha256, options.wait).await?;
         let report = self.wait_for_engine_adoption().await;
         // A standby node and a node whose engine is down report the installed binary, which their next start uses.
         if report.binaries.engine == Some(sha256.to_string()) {
@@ -91,25 +120,47 @@ impl ControlOperation {
         self.restart(options).await
     }
 
-    async fn wait_for_engine_binary(&self, sha256: Sha256, timeout: Duration) -> Result<(), Fault> {
+    /// Replaces the processes that still run the standby binary from before the one with the digest `sha256`. NimsForest
+    /// is restarted only if this node has the witness, which must not restart on its own.
+    async fn switch_standby_binary(&mut self, sha256: Sha256, options: RestartOptions) -> Result<(), Fault> {
+        let is_active = self.wait_for_engine_adoption().await.role == NimsforestRole::Active;
+        let observed = self.daemon.observed.borrow().clone();
+        let standby_server =
+            observed.engine.pid().filter(|_| observed.engine.runs_generated_config(&self.daemon.settings));
+        let pids = [standby_server, observed.witness.pid];
+        let comparison = self.run_blocking(move |settings| {
+            let binary = settings.auxiliary_binary().path;
+            Ok(pids.into_iter().flatten().any(|pid| runs_different_binary(pid, &binary)))
+        });
+
+        if comparison.await? {
+            self.restart(options).await?;
+        } else {
+            self.finish_restart(options.wait, is_active).await?;
+        }
+
+        // The step of the ingress server restarts it by itself.
+        if self.wait_for_digests(options.wait, |digests| digests.running_standby == Some(sha256)).await {
+            return Ok(());
+        }
+        let message =
+            format!("a server still runs the previous nats-server after {} s", options.wait.as_secs());
+        Err(Fault::new(Reason::NotHealthy, message).with_remedy(STATUS_REMEDY))
+    }
+
+    /// Returns whether the digests of the binaries meet `condition` within `timeout`.
+    async fn wait_for_digests(
+        &self,
+        timeout: Duration,
+        condition: impl FnMut(&BinaryDigests) -> bool,
+    ) -> bool {
         let mut digests = self.daemon.status_updates.borrow().binaries.clone();
-        let installed = digests.wait_for(|digests| digests.installed_engine == Some(sha256));
-        let installed = async {
-            if installed.await.is_err() {
+        let wait = async {
+            if digests.wait_for(condition).await.is_err() {
                 // The daemon is exiting, and the command resumes on the next one.
                 std::future::pending::<()>().await;
             }
         };
-        if tokio::time::timeout(timeout, installed).await.is_ok() {
-            return Ok(());
-        }
-
-        let message = format!(
-            "the agent did not install {} within {} s: {}",
-            self.daemon.settings.engine.binary.display(),
-            timeout.as_secs(),
-            self.report().checks[HealthCheckName::EngineProcess].output
-        );
-        Err(Fault::new(Reason::DownloadFailed, message))
+        tokio::time::timeout(timeout, wait).await.is_ok()
     }
 }

@@ -185,9 +185,18 @@ impl ReconcileStep for EngineReconcileStep {
             result = Err(fault);
         }
 
+        let mut observed_updates = Vec::new();
+        if let Ok((download, identity)) = self.inspect_standby_binary(&observed).await {
+            observed_updates.extend(identity.map(ObservedStateUpdate::StandbyBinary));
+            // An upgrade changes the configured digest while nothing else has to be done.
+            if let (Some(fault), Ok(ReconcileStepSyncStatus::InSync(_))) = (download, &result) {
+                result = Ok(ReconcileStepSyncStatus::Drifted(fault));
+            }
+        }
+
         let config_state = server_options::config_state(&result, is_responding);
         let config_progress = config_state.and_then(|state| observed.share.server_config_progress(state));
-        let observed_updates = vec![ObservedStateUpdate::EngineConfig(config_progress)];
+        observed_updates.push(ObservedStateUpdate::EngineConfig(config_progress));
         let outcome = ReconcileStepCheckOutcome::new(result, observed_updates);
         outcome.with_persist(move || {
             for update in updates {

@@ -117,7 +117,8 @@ impl StoreDowngradeGuard {
                 .with_path(dir.with_added_extension(WITNESS_VERSION_FILE_EXTENSION)),
             log: StateFileKind::Logs.path(settings).join("witness.log"),
             program: &NatsServerEngine,
-            allows_same_minor: false,
+            // Beside NimsForest, the witness runs the standby binary, which an upgrade or its rollback replaces.
+            allows_same_minor: configured_engine(settings).properties().has_standby_server,
             versions: versions.clone(),
             witness_stores_dir: None,
         }

@@ -24,6 +24,7 @@ use crate::binaries::upgrade_check::{self, PreUpgradeForestState};
 use crate::clients::passwords;
 use crate::clients::supplied_certificate::load_supplied_certificate;
 use crate::commands::change::Change;
+use crate::commands::change::standby::StandbyServerChoice;
 use crate::config::{UploadGuard, operator_key};
 use crate::error::CliError;
 use crate::execute::binaries::inspect_new_binaries;
@@ -65,7 +66,9 @@ pub(crate) struct NewForestInputs<'a> {
 pub(crate) struct UpgradeInputs {
     pub(crate) agent: Option<PathBuf>,
     pub(crate) engine: Option<BinaryLocation>,
-    /// A release of nats-server, instead of `engine`.
+    /// The nats-server beside NimsForest.
+    pub(crate) standby: Option<PathBuf>,
+    /// A release of nats-server, instead of `engine`, or in a NimsForest forest instead of `standby`.
     pub(crate) version: Option<NatsVersion>,
     /// Whether to download `engine` even if it is the URL from which the forest's engine came.
     pub(crate) refreshes_url: bool,
@@ -476,21 +479,20 @@ impl<'a> Change<'a> {
     /// # Errors
     /// Fails if a binary does not suit the nodes or their stores.
     pub(crate) async fn set_binaries(&mut self, inputs: UpgradeInputs) -> Result<(), CliError> {
-        let UpgradeInputs { agent, mut engine, mut version, refreshes_url, allow_downgrade } = inputs;
+        let UpgradeInputs { agent, mut engine, standby, mut version, refreshes_url, allow_downgrade } =
+            inputs;
         let LocatedForest { provider, record, nodes } = &self.executor.forest;
         let is_nimsforest = self.observed.engine_kind() == Some(EngineKind::Nimsforest);
-        let mut roles = BinaryRoles { agent: agent.is_some(), engine: engine.is_some() };
+        let standby_release = version.take_if(|_| is_nimsforest).map(StandbyServerChoice::Release);
+        let standby = standby.map(StandbyServerChoice::File).or(standby_release);
+        let mut roles =
+            BinaryRoles { agent: agent.is_some(), engine: engine.is_some(), standby: standby.is_some() };
         // The role stays selected, so that a node which runs another binary gets the stored copy.
         if !refreshes_url && let Some(signed) = &record.binaries {
             engine = engine.filter(|location| !signed.has_engine_from(location));
         }
 
         if let Some(version) = version {
-            if is_nimsforest {
-                let message = format!("forest {} runs NimsForest", record.id);
-                let next = "name its binary instead of a version, with --forest-binary or engine.binary";
-                return Err(CliError::new(Reason::BinaryKind, message).with_next(next));
-            }
             version.require_supported("the requested release")?;
 
             let signed = self.observed.document.spec.engine.version;
@@ -511,7 +513,7 @@ impl<'a> Change<'a> {
         }
 
         let may_run = !self.executor.options.binaries.has_unconfirmed_servers;
-        let files = inspect_new_binaries(
+        let mut files = inspect_new_binaries(
             provider,
             record,
             agent.as_deref(),
@@ -558,6 +560,10 @@ impl<'a> Change<'a> {
                     streams.filter(|streams| streams.completeness != InventoryCompleteness::Unknown);
                 stores.check_target_version(version, allow_downgrade, streams.as_ref())?;
             }
+        }
+
+        if let Some(choice) = standby {
+            version = self.add_standby_server(choice, &mut files).await?;
         }
 
         self.target.set_binaries(&Some(files.binaries.clone()), roles, version, allow_downgrade)?;

@@ -66,12 +66,14 @@ fn render_agent_yaml(
     let listen = |port: u16| Some((ip, port).into());
 
     let binaries = record.binaries.as_ref().ok_or_else(|| unsigned_binaries_error(record))?;
+    let standby =
+        binaries.witness.as_ref().map(|binary| binary.to_download(&cache.path_on_node())).transpose()?;
     let engine = EngineSection {
         binary: Some(dir.binary(NodeBinaryKind::Engine(binaries.engine_kind))),
         download: Some(binaries.engine.to_download(&cache.path_on_node())?),
-        server: binaries.witness.as_ref().map(|_| StandbyServerSection {
+        server: standby.map(|download| StandbyServerSection {
             binary: Some(dir.binary(NodeBinaryKind::Witness)),
-            download: None,
+            download: Some(download),
         }),
         data_dir: Some(dir.data()),
         ..EngineSection::new(binaries.engine_kind)

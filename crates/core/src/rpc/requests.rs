@@ -47,13 +47,15 @@ pub struct Reboot;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct TestNotifications;
 
-/// Switches to other binaries. Only another engine causes a restart. Repeating it skips what is already done.
+/// Switches to other binaries. Only another server causes a restart. Repeating it skips what is already done.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Upgrade {
     /// The new forest-agent, or `None` to keep the current one.
     pub agent: Option<BinaryDownloadUrlAndDigest>,
     /// The new engine, or `None` to keep the current one.
     pub engine: Option<BinaryDownloadUrlAndDigest>,
+    /// The new nats-server for NimsForest's standby server, witness and ingress server, or `None` to keep the current one.
+    pub standby: Option<BinaryDownloadUrlAndDigest>,
     /// The options for restarting the engine.
     pub restart: RestartOptions,
     /// Whether the binaries are only fetched and checked.

@@ -180,6 +180,7 @@ journeys! {
     Slow nimsforest_standbys on cloud_nimsforest {
         standbys::rolling_restarts_refuse_no_webhook(3),
         standbys::new_agents_refuse_no_webhook(3),
+        standbys::new_standby_servers_refuse_no_webhook_and_leave_nimsforest_running(3),
         standbys::deaths_of_a_standby_lose_no_webhook(3),
         busy::backlog_that_progresses_outlasts_the_timeout(3),
         // The next two steps leave a warning for ten minutes.
@@ -199,6 +200,7 @@ journeys! {
         deploy::backup_brings_the_application_back(1),
         deploy::start_fails_while_nimsforest_is_suspended(1),
         deploy::files_that_do_not_work_are_rolled_back(1),
+        standbys::new_standby_binary_reaches_the_witness(1),
         mqtt_sessions::stop_ends_only_clean_sessions(1),
     }
 

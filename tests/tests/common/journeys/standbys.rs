@@ -1,16 +1,23 @@
 //! The steps that stop NimsForest's standby nodes and agents while webhooks arrive at every node. `FOREST_ROUNDS=long`
 //! repeats each restart and death five times.
 
+use std::env::consts::ARCH;
+use std::fs;
+use std::path::Path;
+
+use forest_basics::binary::Sha256;
 use forest_core::streams::{HUMUS, RIVER, SOIL};
 use forest_tests::application_probe::SINGLE_STREAM;
 use forest_tests::nimsforest::WebhookLoadSender;
-use forest_tests::process;
 use forest_tests::wait::{round_count, wait_for_value, wait_until};
+use forest_tests::{executables, nats, process};
 use rustix::process::Signal;
+use serde_json::json;
 
 use super::agreement::Journey;
 use super::commands::upgrade_the_agent;
 use super::deploy::wait_until_in_soil;
+use super::external::node_with_role;
 use super::forest::{JourneyForest, JourneyNode};
 use super::webhooks::{DeployedShop, addresses, assert_every_webhook_runs_once};
 
@@ -36,6 +43,55 @@ pub(super) fn new_agents_refuse_no_webhook(journey: &mut Journey) {
     reload_each_agent(&journey.forest, &sender);
 
     assert_every_webhook_runs_once(&journey.forest, sender);
+}
+
+pub(super) fn new_standby_servers_refuse_no_webhook_and_leave_nimsforest_running(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let sender = start_webhooks(forest);
+    let nimsforest_pid = || forest.health(&node_with_role(forest, "active"))["engine"]["pid"].clone();
+    let pid_before = nimsforest_pid();
+
+    downgrade_the_standby_servers(forest);
+
+    let download = format!(".cache/morpheus/nats-server-{}-{ARCH}", nats::OLDEST_SUPPORTED_VERSION);
+    fs::create_dir_all(forest.home().join(".cache/morpheus")).unwrap();
+    executables::copy_executable(&nats::oldest_supported(), &forest.home().join(download));
+    let upgrade = |version| forest.run(&format!("upgrade grove --engine-version {version} --timeout 5m"));
+    assert_eq!(upgrade(nats::PREVIOUS_VERSION).json()["error"]["reason"], "nimsforest_no_server");
+    upgrade(nats::OLDEST_SUPPORTED_VERSION).assert_exit_code(0);
+
+    assert_standby_binary(forest, &nats::oldest_supported());
+    let standby = forest.health(&node_with_role(forest, "standby"));
+    assert_eq!(standby["engine"]["version"], nats::OLDEST_SUPPORTED_VERSION);
+    assert_eq!(nimsforest_pid(), pid_before);
+    assert_every_webhook_runs_once(forest, sender);
+}
+
+/// In a forest of one, the witness runs the standby binary, and restarts only together with NimsForest.
+pub(super) fn new_standby_binary_reaches_the_witness(journey: &mut Journey) {
+    downgrade_the_standby_servers(&journey.forest);
+}
+
+fn downgrade_the_standby_servers(forest: &JourneyForest) {
+    let older = nats::nimsforest_embedded();
+    let mut spec = forest.run_ok("export grove");
+    spec["engine"]["standby_binary"] = json!(older);
+    fs::write(forest.home().join("standby.yaml"), spec.to_string()).unwrap();
+    let apply = |flags: &str| forest.run(&format!("apply -f standby.yaml --timeout 5m {flags}")).json();
+
+    assert_eq!(apply("")["error"]["reason"], "engine_downgrade");
+    assert_eq!(apply("--downgrade")["result"], "applied");
+
+    assert_standby_binary(forest, &older);
+    assert_eq!(apply("")["result"], "unchanged");
+}
+
+#[track_caller]
+fn assert_standby_binary(forest: &JourneyForest, binary: &Path) {
+    let digest = Sha256::digest(fs::read(binary).unwrap()).to_string();
+    for node in forest.nodes() {
+        assert_eq!(forest.health(&node)["binaries"]["standby"], digest, "{}", node.id);
+    }
 }
 
 pub(super) fn reload_each_agent(forest: &JourneyForest, sender: &WebhookLoadSender) {

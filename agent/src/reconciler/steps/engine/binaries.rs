@@ -6,10 +6,12 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
+use forest_host::atomic_file::{FileIdentity, file_identity};
 
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
 use crate::node::ObservedClusterMember;
+use crate::reconciler::steps::blocking::run_blocking;
 
 /// Maximum wait for a running NimsForest to report its embedded server version.
 const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,6 +28,16 @@ impl EngineReconcileStep {
                 .check_standby_with_reported(self.reported_embedded_version(observed)?, &path)?;
         }
         Ok(path)
+    }
+
+    /// Returns the problem of the standby server's binary that a download would fix, and the identity of its file.
+    pub(super) async fn inspect_standby_binary(
+        &self,
+        observed: &ObservedClusterMember,
+    ) -> Result<(Option<Fault>, Option<FileIdentity>), Fault> {
+        let Some(binary) = self.standby_binary.clone() else { return Ok((None, None)) };
+        let share = observed.share.clone();
+        run_blocking(move || Ok((binary.pending_download(&share)?, file_identity(&binary.path)))).await
     }
 
     /// Returns the embedded NATS server version that the running NimsForest reports.

@@ -208,7 +208,7 @@ impl KilledCommand {
 
 fn upgrade(agent: &'static str, engine: &'static str) -> impl TargetEdit {
     move |target: &mut Target, _: &ObservedForest| {
-        let roles = BinaryRoles { agent: agent != "old", engine: engine != "old" };
+        let roles = BinaryRoles { agent: agent != "old", engine: engine != "old", standby: false };
         target.set_binaries(&Some(binaries(agent, engine)), roles, None, false)
     }
 }

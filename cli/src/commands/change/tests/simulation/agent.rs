@@ -118,6 +118,7 @@ impl SimulatedForest {
             leader: self.leader().map(|leader| leader.to_string()),
             witness: self.peers().count() <= 2 && self.leader().as_ref() == Some(id),
             binaries: RunningBinaries {
+                standby: None,
                 agent: Some(state.agent_digest.clone()),
                 engine: Some(state.engine_digest.clone()),
             },

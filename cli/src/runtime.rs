@@ -22,7 +22,7 @@ use crate::ui::interrupt::wait_for_registry_updates;
 use crate::ui::{CommandResult, Ui};
 
 /// The stack size of the command thread. It matches a main thread's, because command futures are large.
-const COMMAND_STACK_SIZE: usize = 8 << 20;
+pub(crate) const COMMAND_STACK_SIZE: usize = 8 << 20;
 /// Maximum wait for the share when the operation lock is released. A lock that remains expires.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -18,9 +18,9 @@ use crate::plan::{self, Plan, Target};
 use crate::share::registry_client::first_document;
 
 /// A command's edits of the target.
-pub(crate) trait TargetEdit: Fn(&mut Target, &ObservedForest) -> Result<(), CliError> {}
+pub(crate) trait TargetEdit: Fn(&mut Target, &ObservedForest) -> Result<(), CliError> + Sync {}
 
-impl<F: Fn(&mut Target, &ObservedForest) -> Result<(), CliError>> TargetEdit for F {}
+impl<F: Fn(&mut Target, &ObservedForest) -> Result<(), CliError> + Sync> TargetEdit for F {}
 
 pub(crate) fn node(number: usize) -> NodeId {
     format!("grove-node-{number}").parse().unwrap()

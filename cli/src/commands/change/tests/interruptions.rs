@@ -123,7 +123,7 @@ struct KilledCommand {
 impl KilledCommand {
     fn new(
         before: &SimulatedForest,
-        edit: impl Fn(&mut Target, &ObservedForest) -> Result<(), CliError>,
+        edit: impl Fn(&mut Target, &ObservedForest) -> Result<(), CliError> + Sync,
     ) -> Self {
         Self::of(before, Device::new().change(before, &edit))
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::thread;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -32,6 +33,7 @@ use crate::observe::signed_document::SilentAgents;
 use crate::plan::summary::PlanSummary;
 use crate::plan::tests::model::{Power, TargetEdit};
 use crate::record::ForestRecord;
+use crate::runtime::COMMAND_STACK_SIZE;
 use crate::share::operation_lock::OperationLock;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::{NodeProbeError, NodeProbeHttpClient, SimulatedAgents};
@@ -149,7 +151,20 @@ impl Device {
         })
     }
 
+    /// Runs `command` on a thread with the stack that morpheus gives it. That of a test's thread is too small.
     fn run(
+        &self,
+        forest: &SimulatedForest,
+        command: impl AsyncFnOnce(Provider, &CliCommandContext<'_>) -> Result<CliCommandResult, CliError> + Send,
+    ) -> CommandRun {
+        thread::scope(|scope| {
+            let builder = thread::Builder::new().stack_size(COMMAND_STACK_SIZE);
+            let running = builder.spawn_scoped(scope, || self.run_on_this_thread(forest, command)).unwrap();
+            running.join().unwrap_or_else(|payload| resume_unwind(payload))
+        })
+    }
+
+    fn run_on_this_thread(
         &self,
         forest: &SimulatedForest,
         command: impl AsyncFnOnce(Provider, &CliCommandContext<'_>) -> Result<CliCommandResult, CliError>,

@@ -14,7 +14,7 @@ use anyhow::{Context, bail};
 use forest_basics::reason::Reason;
 use forest_core::output::{InstallAction, InstallOutput};
 
-pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
+pub(super) use self::prerequisites::{HOME_PARENT_DIR, NEEDRESTART_CONFIG_PATH, SYSUSERS_CONFIG_PATH};
 use super::output::{print_output, print_warning};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, preflight};
 use crate::cli::CommonArgs;
@@ -122,6 +122,7 @@ fn install(
         .with_context(|| format!("failed to resolve the absolute path of {}", config.display()))?;
     let units = unit::render_all(settings, executable, &config)?;
     prerequisites::prepare(settings)?;
+    prerequisites::exempt_from_needrestart()?;
 
     let mut outcome = SystemdInstallOutcome::Unchanged;
     for (name, text) in units {

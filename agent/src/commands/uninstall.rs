@@ -18,8 +18,8 @@ use forest_host::supervisor::{SupervisorFactory, SupervisorLimits};
 use forest_shared_file::SingleInstanceLock;
 
 use super::install::{
-    HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, is_system_config, security_updates,
-    systemctl, unit,
+    HOME_PARENT_DIR, NEEDRESTART_CONFIG_PATH, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR,
+    is_system_config, security_updates, systemctl, unit,
 };
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, try_block_on};
@@ -176,8 +176,7 @@ fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
         report.delete(path);
     }
 
-    report.delete(Path::new(SYSUSERS_CONFIG_PATH));
-    for (path, _) in security_updates::CONFIG_FILES {
+    for path in [SYSUSERS_CONFIG_PATH, NEEDRESTART_CONFIG_PATH, security_updates::APT_CONFIG_PATH] {
         report.delete(Path::new(path));
     }
 

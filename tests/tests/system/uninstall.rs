@@ -125,6 +125,13 @@ fn install_enables_security_updates_without_reboots_and_leaves_the_package_to_a_
     write_script(&machines.disk_path(1, "usr-local-bin/apt-get"), "#!/bin/sh\ntouch /run/waited-for-apt\n");
     fs::write(machines.disk_path(1, "etc/morpheus/agent.yaml"), "{forest_id: grove, node_id: n1}").unwrap();
 
+    // Every installation is exempt from needrestart, however the machine is updated.
+    run("forest-agent install");
+    run(
+        r#"perl -e 'do "/etc/needrestart/conf.d/forest-agent.conf"; ($name, $restarts) = %{$nrconf{override_rc}};
+        exit !($name && "forest-agent.service" =~ $name && !$restarts)'"#,
+    );
+
     let without_apt = run("forest-agent install --security-updates");
     assert!(without_apt.stderr.contains("does not use apt"), "{without_apt:?}");
 
@@ -139,14 +146,11 @@ fn install_enables_security_updates_without_reboots_and_leaves_the_package_to_a_
         "apt-config shell days APT::Periodic::Unattended-Upgrade reboot Unattended-Upgrade::Automatic-Reboot",
     );
     assert_eq!(settings.stdout, "days='1'\nreboot='false'\n");
-    run(
-        r#"perl -e 'do "/etc/needrestart/conf.d/forest-agent.conf"; ($name, $restarts) = %{$nrconf{override_rc}};
-        exit !($name && "forest-agent.service" =~ $name && !$restarts)'"#,
-    );
     let unit = machines.disk_path(1, "etc/systemd/system/forest-security-updates.service");
     assert!(unit.exists() && !machines.disk_path(1, "run/waited-for-apt").exists());
 
     run("forest-agent uninstall");
     assert_eq!(file_names(&apt_dir), ["50unattended-upgrades"]);
     assert!(!unit.exists());
+    assert!(!machines.disk_path(1, "etc/needrestart/conf.d/forest-agent.conf").exists());
 }

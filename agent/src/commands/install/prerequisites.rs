@@ -1,5 +1,5 @@
-//! Prerequisites of the units: the service users, the directories that they must reach, and those that the agent writes
-//! to.
+//! Prerequisites of the units: the service users, the directories that they must reach, those that the agent writes to,
+//! and the exemption from needrestart.
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,21 @@ use crate::config::AgentSettings;
 const SYSUSERS_CONFIG: &str = include_str!("../../../../systemd/nimsforest.conf");
 pub(in super::super) const SYSUSERS_CONFIG_PATH: &str = "/etc/sysusers.d/nimsforest.conf";
 pub(in super::super) const HOME_PARENT_DIR: &str = "/var/lib/nimsforest";
+
+/// needrestart, which Ubuntu installs, restarts the services that use an updated library.
+pub(in super::super) const NEEDRESTART_CONFIG_PATH: &str = "/etc/needrestart/conf.d/forest-agent.conf";
+const NEEDRESTART_CONFIG: &str = r"# Written by `forest-agent install`. Stopping the agent also stops its servers.
+$nrconf{override_rc}{qr(^forest-)} = 0;
+";
+
+/// Keeps needrestart from restarting the units, even if it is installed later. The nodes get an update at about the same
+/// time, so such restarts could stop a majority and empty the memory streams.
+pub(super) fn exempt_from_needrestart() -> anyhow::Result<()> {
+    let path = Path::new(NEEDRESTART_CONFIG_PATH);
+    atomic_file::create_parent_dirs(path)?;
+    atomic_file::write_atomic(path, NEEDRESTART_CONFIG.as_bytes(), 0o644)?;
+    Ok(())
+}
 
 /// Creates the service users and the agent's directories. Existing ones are kept, but their permissions may be adjusted.
 pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {

@@ -66,6 +66,16 @@ impl SizeLimitedTmpfs {
         assert!(status.expect("failed to run mount").success(), "failed to resize the test disk");
     }
 
+    /// Changes the size of the mounted test disk, so that about `free_mib` are left.
+    ///
+    /// # Panics
+    /// Panics if the disk cannot be measured or remounted.
+    pub fn resize_leaving(&self, free_mib: u64) {
+        let disk = rustix::fs::statvfs(&self.mounts[0]).expect("failed to measure the test disk");
+        let used_mib = ((disk.f_blocks - disk.f_bfree) * disk.f_frsize) >> 20;
+        self.resize(usize::try_from(used_mib + free_mib).expect("the test disk is small"));
+    }
+
     /// Fills all remaining space on the test disk. Processes may free some again, for example by removing a partly
     /// written file.
     ///

@@ -21,7 +21,7 @@ use crate::agent_client::{fetch_streams, local_address};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
 use crate::control::{ControlRequest, EmptyStoreAccepted};
-use crate::reconciler::{DISK_FULL_THRESHOLD, SUFFICIENT_SPACE_THRESHOLD};
+use crate::reconciler::DiskSpace;
 
 pub(super) fn run(
     settings: &AgentSettings,
@@ -114,11 +114,12 @@ pub(super) fn ignore_full_disk(
 
     if !common.json {
         let forest = &report.forest_id;
+        let disk = DiskSpace::measure(&settings.engine.data_dir).unwrap_or_default();
         print(&format!(
             "the server is not protected from failed writes until {} are free; purge or limit streams until at least \
              {} are free, and then run `morpheus stream verify {forest}`",
-            format_bytes(DISK_FULL_THRESHOLD),
-            format_bytes(SUFFICIENT_SPACE_THRESHOLD)
+            format_bytes(disk.stop_threshold()),
+            format_bytes(disk.start_threshold())
         ));
     }
     Ok(ExitCode::SUCCESS)

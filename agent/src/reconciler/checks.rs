@@ -44,6 +44,8 @@ pub struct HealthCheckInputs<'a> {
     pub diagnosis: Option<&'a Fault>,
     /// Current error from the running engine's log.
     pub log_error: Option<&'a Fault>,
+    /// The warning that the engine has repeatedly been stopped for lack of space.
+    pub disk_warning: Option<&'a Fault>,
     /// The store's file system if it is low on space. It affects no check.
     pub low_disk: Option<forest_core::health::LowDiskReport>,
     /// Latest probe result. Its engine data always refers to the running process.
@@ -141,6 +143,7 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         hang_fault(inputs),
         inputs.log_error.cloned(),
         dependency_fault,
+        inputs.disk_warning.cloned(),
         inputs.observed.panic.clone(),
         nimsforest.work.loss_fault(),
         configured_engine(inputs.settings).find_warning(&status.run_log.lines),

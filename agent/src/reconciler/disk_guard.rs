@@ -3,9 +3,12 @@
 //!
 //! ```text
 //!   Watching ── Full ──► Stopped ── the operator's command ──► Overridden
-//!      ▲                    │                                      │
+//!      ▲                    │ after the backoff                    │
 //!      └──── Sufficient ────┴──────────────────────────────────────┘
 //! ```
+//!
+//! A stop compacts the Raft logs, which can free enough space for a start: 16 busy streams freed about 50 MiB. Repeated
+//! stops therefore get the backoff of repeated crashes, and are still reported while the server runs between them.
 //!
 //! An override also ends once the disk has not been full for [`REARM_DELAY`]. That cannot make the server flap, because
 //! only sufficient space or another command starts it again.
@@ -25,9 +28,10 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
 use forest_host::engine_dir::EngineOwnedDir;
+use forest_host::supervisor::SupervisorLimits;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use super::server_monitor::SUFFICIENT_SPACE_THRESHOLD;
+use super::disk_space::DiskSpace;
 use super::watchdog::FreeDiskSpaceLevel;
 
 /// Space that is set aside for a start on a full disk. A server can neither vote nor purge a stream without writing, and
@@ -36,6 +40,10 @@ const RESERVE_BYTES: u64 = 16 << 20;
 /// Time for which a disk must not be full before an override ends. The released reserve alone can lift it just above that
 /// level, and the first writes of the starting server must not stop it again.
 const REARM_DELAY: Duration = Duration::from_secs(30);
+/// Time for which the engine must run before its earlier stops are forgotten. Raft logs can take minutes to grow again.
+const STABLE_AFTER: Duration = Duration::from_secs(600);
+/// Number of stops from which they are reported as repeated.
+const REPEATED_STOPS_THRESHOLD: u32 = 2;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum DiskGuardState {
@@ -62,7 +70,8 @@ impl DiskGuardState {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DiskGuardInputs<'a> {
     pub(super) store_dir: &'a Path,
-    pub(super) space: FreeDiskSpaceLevel,
+    /// The store's file system, if it could be measured.
+    pub(super) disk: Option<DiskSpace>,
     pub(super) has_peers: bool,
     pub(super) is_engine_running: bool,
 }
@@ -71,6 +80,14 @@ pub(super) struct DiskGuardInputs<'a> {
 #[derive(Debug, Default)]
 pub(super) struct FullDiskGuard {
     state: DiskGuardState,
+    /// The last measurement of the store's file system.
+    disk: Option<DiskSpace>,
+    /// Number of stops since the engine last ran for [`STABLE_AFTER`].
+    stops: u32,
+    /// The last time at which the engine was kept stopped.
+    last_stopped_at: Option<Instant>,
+    /// The end of the backoff after the last stop.
+    start_not_before: Option<Instant>,
     /// During an override, the time since which the disk has not been full.
     has_space_since: Option<Instant>,
     /// The job that allocates the reserve. Its result keeps the file open.
@@ -80,7 +97,7 @@ pub(super) struct FullDiskGuard {
 impl FullDiskGuard {
     /// Records the result of a disk check.
     pub(super) fn update(&mut self, inputs: DiskGuardInputs<'_>) {
-        self.advance(inputs.space, inputs.has_peers, Instant::now());
+        self.advance(inputs.disk, inputs.has_peers, Instant::now(), rand::random());
         if self.state != DiskGuardState::Watching {
             return;
         }
@@ -88,14 +105,37 @@ impl FullDiskGuard {
         if !inputs.has_peers || !inputs.is_engine_running {
             // The open file would keep the operator from unmounting a wrong or damaged volume.
             self.release_reserve();
-        } else if inputs.space == FreeDiskSpaceLevel::Sufficient && self.reserve.is_none() {
+        } else if self.space() == FreeDiskSpaceLevel::Sufficient && self.reserve.is_none() {
             let dir = inputs.store_dir.to_owned();
             self.reserve = Some(spawn_blocking(move || allocate_reserve(&dir)));
         }
     }
 
-    fn advance(&mut self, space: FreeDiskSpaceLevel, has_peers: bool, now: Instant) {
-        self.state = self.state.next(space, has_peers);
+    fn space(&self) -> FreeDiskSpaceLevel {
+        self.disk.map(DiskSpace::level_for_guard).unwrap_or_default()
+    }
+
+    fn advance(&mut self, disk: Option<DiskSpace>, has_peers: bool, now: Instant, jitter: f64) {
+        self.disk = disk;
+        let space = self.space();
+        let was_stopped = self.state == DiskGuardState::Stopped;
+        let is_backing_off = was_stopped && has_peers && self.start_not_before > Some(now);
+        if !is_backing_off {
+            self.state = self.state.next(space, has_peers);
+        }
+
+        if self.last_stopped_at.is_some_and(|at| now.saturating_duration_since(at) >= STABLE_AFTER) {
+            self.stops = 0;
+        }
+        if self.state == DiskGuardState::Stopped {
+            if !was_stopped {
+                let backoff = SupervisorLimits::default().backoff_delay(self.stops, false, jitter);
+                self.start_not_before = Some(now + backoff);
+                self.stops = self.stops.saturating_add(1);
+            }
+            self.last_stopped_at = Some(now);
+        }
+
         if self.state != DiskGuardState::Overridden || space == FreeDiskSpaceLevel::Full {
             self.has_space_since = None;
             return;
@@ -119,12 +159,34 @@ impl FullDiskGuard {
         if self.state != DiskGuardState::Stopped {
             return None;
         }
+
+        let start_threshold = format_bytes(self.disk.unwrap_or_default().start_threshold());
+        let repetition = if self.stops >= REPEATED_STOPS_THRESHOLD {
+            format!("; it was stopped {} times in a row, and restarts with backoff", self.stops)
+        } else {
+            String::new()
+        };
         let message = format!(
-            "the store's disk is almost full, so the server is stopped until {} are free; this also stops core NATS on \
-             the node",
-            format_bytes(SUFFICIENT_SPACE_THRESHOLD)
+            "the store's disk is almost full, so the server is stopped until {start_threshold} are free{repetition}; \
+             this also stops core NATS on the node"
         );
         Some(Fault::new(Reason::DiskFull, message).mark_public())
+    }
+
+    /// Returns a warning for an engine that runs between repeated stops. It ends as soon as the disk has ample space.
+    pub(super) fn warning(&self) -> Option<Fault> {
+        let disk = self.disk.filter(|disk| disk.free_bytes < disk.ample_threshold())?;
+        if self.stops < REPEATED_STOPS_THRESHOLD {
+            return None;
+        }
+
+        let message = format!(
+            "the server was stopped {} times in a row because the store's disk was almost full, and it needs {} free to \
+             keep running",
+            self.stops,
+            format_bytes(disk.ample_threshold())
+        );
+        Some(Fault::new(Reason::DiskFullRepeatedly, message).mark_public())
     }
 
     fn release_reserve(&mut self) {
@@ -150,7 +212,64 @@ fn allocate_reserve(dir: &Path) -> Option<File> {
 mod tests {
     use super::DiskGuardState::{Overridden, Stopped, Watching};
     use super::FreeDiskSpaceLevel::{Full, Low, Sufficient};
-    use super::{FullDiskGuard, Instant, REARM_DELAY};
+    use super::{DiskSpace, Duration, FullDiskGuard, Instant, REARM_DELAY, Reason, STABLE_AFTER};
+
+    fn small_disk(free_mib: u64) -> Option<DiskSpace> {
+        Some(DiskSpace { free_bytes: free_mib << 20, total_bytes: 1 << 30 })
+    }
+
+    /// Fills the disk, frees it at once, and returns the number of seconds for which the engine stays stopped.
+    fn stop_and_compact(guard: &mut FullDiskGuard, now: &mut Instant) -> u64 {
+        let stopped_at = *now;
+        guard.advance(small_disk(30), true, *now, 0.5);
+        while guard.fault().is_some() {
+            *now += Duration::from_secs(1);
+            guard.advance(small_disk(80), true, *now, 0.5);
+        }
+        (*now - stopped_at).as_secs()
+    }
+
+    #[test]
+    fn repeated_stops_back_off_until_the_engine_has_run_for_a_while() {
+        let mut guard = FullDiskGuard::default();
+        let mut now = Instant::now();
+
+        let delays = [(); 8].map(|()| stop_and_compact(&mut guard, &mut now));
+        assert_eq!(delays, [1, 2, 4, 8, 16, 32, 60, 60]);
+
+        now += STABLE_AFTER;
+        assert_eq!(stop_and_compact(&mut guard, &mut now), 1);
+    }
+
+    #[test]
+    fn repeated_stops_are_reported_while_the_engine_runs_with_little_space() {
+        let mut guard = FullDiskGuard::default();
+        let mut now = Instant::now();
+        let warning_with = |guard: &mut FullDiskGuard, free_mib, now| {
+            guard.advance(small_disk(free_mib), true, now, 0.5);
+            guard.warning().map(|fault| fault.reason)
+        };
+
+        stop_and_compact(&mut guard, &mut now);
+        assert_eq!(warning_with(&mut guard, 80, now), None);
+
+        stop_and_compact(&mut guard, &mut now);
+        assert_eq!(warning_with(&mut guard, 256, now), None);
+        assert_eq!(warning_with(&mut guard, 80, now), Some(Reason::DiskFullRepeatedly));
+        assert_eq!(warning_with(&mut guard, 80, now + STABLE_AFTER), None);
+    }
+
+    #[test]
+    fn override_does_not_wait_for_the_backoff() {
+        let mut guard = FullDiskGuard::default();
+        let now = Instant::now();
+        guard.advance(small_disk(30), true, now, 0.5);
+
+        guard.allow_start();
+        guard.advance(small_disk(30), true, now, 0.5);
+
+        assert_eq!(guard.fault(), None);
+    }
 
     #[test]
     fn override_ends_once_the_disk_has_not_been_full_for_a_while() {
@@ -158,9 +277,9 @@ mod tests {
         guard.allow_start();
 
         let mut now = Instant::now();
-        let states = [Low, Full, Full, Low, Low, Full, Low, Low].map(|space| {
+        let states = [40, 20, 20, 40, 40, 20, 40, 40].map(|free_mib| {
             now += REARM_DELAY;
-            guard.advance(space, true, now);
+            guard.advance(small_disk(free_mib), true, now, 0.5);
             guard.state
         });
 

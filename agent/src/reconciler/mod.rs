@@ -26,6 +26,7 @@ mod children;
 mod crash_cause;
 mod diagnosis;
 mod disk_guard;
+mod disk_space;
 pub mod event_log;
 mod events;
 mod host_changes;
@@ -48,7 +49,7 @@ mod timers;
 mod watchdog;
 
 pub use children::ChildSupervisors;
+pub(crate) use disk_space::DiskSpace;
 pub use publish::ReconcilerOutputs;
-pub(crate) use server_monitor::{DISK_FULL_THRESHOLD, SUFFICIENT_SPACE_THRESHOLD};
 pub use shutdown::{ReloadCheck, ShutdownRequests};
 pub use task::{Reconciler, ReconcilerInbox};

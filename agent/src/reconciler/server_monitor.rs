@@ -18,16 +18,13 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::config::AgentSettings;
 use crate::node::{NodeHealthProbeResult, ObservedChildProcess};
 use crate::reconciler::children::ChildStatusReceivers;
+use crate::reconciler::disk_space::DiskSpace;
 use crate::reconciler::log_errors::{StoreErrorHintTracker, StoreWriteErrorHint};
 use crate::reconciler::store_probe::{is_disk_unwritable, server_reports_write_error};
 use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
 use crate::servers::engine::Engine;
 use crate::servers::engine::nats_server::NatsServerEngine;
 
-/// Free bytes below which JetStream's next writes are likely to fail.
-pub(crate) const DISK_FULL_THRESHOLD: u64 = 32 << 20;
-/// Free bytes from which a server is started again after its disk was full.
-pub(crate) const SUFFICIENT_SPACE_THRESHOLD: u64 = 2 * DISK_FULL_THRESHOLD;
 /// Percentage of its file system above which a store is reported as low on space. That stops no server.
 const LOW_DISK_PERCENT: u128 = 90;
 /// Free bytes that are enough on a file system of any size, such as that of a laptop.
@@ -51,6 +48,7 @@ pub(super) struct RunningServerMonitor {
 
 #[derive(Debug, Clone, Copy, Default)]
 struct DiskCheckResult {
+    store_disk: Option<DiskSpace>,
     engine: FreeDiskSpaceLevel,
     witness: FreeDiskSpaceLevel,
     /// Whether the file systems of both the engine's log and its store are completely full. Failed writes are then not
@@ -91,9 +89,9 @@ impl RunningServerMonitor {
             || self.witness_hints.has_recent_write_error(now)
     }
 
-    /// Returns the free space on the file system of the engine's store.
-    pub(super) fn store_space(&self) -> FreeDiskSpaceLevel {
-        self.last_disk_check.engine
+    /// Returns the last measurement of the file system of the engine's store.
+    pub(super) fn store_disk(&self) -> Option<DiskSpace> {
+        self.last_disk_check.store_disk
     }
 
     /// Returns the file system of the engine's store if it is low on space.
@@ -235,11 +233,15 @@ impl RunningServerMonitor {
 fn check_disks(settings: &AgentSettings, was_low: Option<LowDiskReport>) -> DiskCheckResult {
     let store = &settings.engine.data_dir;
     let state = &settings.state_dir;
-    let free = [free_bytes(store), free_bytes(state)];
+    let disks = [DiskSpace::measure(store), DiskSpace::measure(state)];
+    let [engine, witness] = disks.map(|disk| disk.map(DiskSpace::level_for_writes).unwrap_or_default());
     DiskCheckResult {
-        engine: disk_space(free[0]),
-        witness: disk_space(free[1]),
-        has_ample_space: free.iter().all(|bytes| *bytes >= Some(AMPLE_SPACE_THRESHOLD)),
+        store_disk: disks[0],
+        engine,
+        witness,
+        has_ample_space: disks
+            .iter()
+            .all(|disk| disk.is_some_and(|disk| disk.free_bytes >= AMPLE_SPACE_THRESHOLD)),
         log_and_store_full: has_no_free_blocks(store) && has_no_free_blocks(state),
         low_disk: low_disk(store, was_low),
         store_inode: device_and_inode(store),
@@ -263,19 +265,6 @@ fn low_disk(dir: &Path, previous: Option<LowDiskReport>) -> Option<LowDiskReport
         used_bytes: used.saturating_mul(stat.f_frsize),
         since: previous.map_or_else(|| round_to_seconds(Timestamp::now()), |previous| previous.since),
     })
-}
-
-fn free_bytes(dir: &Path) -> Option<u64> {
-    rustix::fs::statvfs(dir).ok().map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize))
-}
-
-/// Classifies the free space of a file system.
-fn disk_space(free_bytes: Option<u64>) -> FreeDiskSpaceLevel {
-    match free_bytes {
-        Some(free) if free < DISK_FULL_THRESHOLD => FreeDiskSpaceLevel::Full,
-        Some(free) if free < SUFFICIENT_SPACE_THRESHOLD => FreeDiskSpaceLevel::Low,
-        _ => FreeDiskSpaceLevel::Sufficient,
-    }
 }
 
 /// Returns whether the file system of `dir` has no free blocks. A file system that does not report its size returns 0

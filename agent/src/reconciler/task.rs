@@ -420,7 +420,7 @@ impl Reconciler {
     fn update_disk_guard(&mut self) {
         self.disk_guard.update(DiskGuardInputs {
             store_dir: &self.settings.engine.data_dir,
-            space: self.monitor.store_space(),
+            disk: self.monitor.store_disk(),
             has_peers: self.observed.share.peer_ids().next().is_some(),
             is_engine_running: self.observed.engine.pid().is_some(),
         });
@@ -571,6 +571,7 @@ impl Reconciler {
 
     fn publish(&mut self) {
         let log_error = self.monitor.engine_error();
+        let disk_warning = self.disk_guard.warning();
         let engine = self.status.engine.borrow().clone();
         let witness = self.status.witness.borrow().clone();
         let inputs = HealthCheckInputs {
@@ -581,6 +582,7 @@ impl Reconciler {
             witness: &witness,
             diagnosis: self.diagnoser.fault(),
             log_error: log_error.as_ref(),
+            disk_warning: disk_warning.as_ref(),
             low_disk: self.monitor.low_disk(),
             probe: self.last_probe.as_ref(),
             now: Instant::now(),
@@ -634,6 +636,7 @@ impl Reconciler {
                 witness: &witness,
                 diagnosis: None,
                 log_error: None,
+                disk_warning: None,
                 low_disk: self.monitor.low_disk(),
                 probe: self.last_probe.as_ref(),
                 now: Instant::now(),

@@ -166,6 +166,27 @@ impl LocalForestCliFixture {
         wait_for_value("the forest is healthy", || self.run(&["status", forest]), is_healthy);
     }
 
+    /// Waits until `doctor` has a finding with this `reason` for the forest `grove`, and returns it.
+    #[track_caller]
+    pub(crate) fn wait_for_finding(&self, reason: &str) -> Value {
+        let findings =
+            || self.run(&["doctor", "grove"]).1["findings"].as_array().cloned().unwrap_or_default();
+        let has_reason = |finding: &Value| finding["reason"] == reason;
+        let found =
+            wait_for_value(&format!("doctor finds {reason}"), findings, |all| all.iter().any(has_reason));
+        found.into_iter().find(has_reason).unwrap()
+    }
+
+    /// Waits until `doctor` finds no problem in the forest `grove`.
+    #[track_caller]
+    pub(crate) fn wait_until_doctor_is_clean(&self) {
+        wait_for_value(
+            "doctor finds no problem",
+            || self.run(&["doctor", "grove"]),
+            |(code, _)| *code == Some(0),
+        );
+    }
+
     pub(crate) fn processes(&self) -> Vec<(u32, String)> {
         process::processes_using(self.state.path())
     }

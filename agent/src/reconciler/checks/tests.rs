@@ -84,6 +84,7 @@ impl HealthCheckFixture {
             witness: &self.witness,
             diagnosis: self.diagnosis.as_ref(),
             log_error: None,
+            disk_warning: None,
             low_disk: None,
             probe: self.probe.as_ref(),
             now: self.now,

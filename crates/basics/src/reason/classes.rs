@@ -52,6 +52,7 @@ impl Reason {
             self,
             // Consumers, restarts and new nodes are the ways to end an overload.
             Self::StoreFull
+                | Self::DiskFullRepeatedly
                 | Self::ServerSlow
                 | Self::StoreSyncSlow
                 | Self::EngineLogFlood

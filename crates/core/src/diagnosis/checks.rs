@@ -220,6 +220,9 @@ fn effect_of(name: HealthCheckName, reason: Option<Reason>) -> &'static str {
         (_, Some(Reason::IngressUnavailable)) => "external clients cannot connect to the node",
         (_, Some(Reason::TlsPortUnavailable)) => "connections to that port of the node fail",
         (_, Some(Reason::RouteToNonMember)) => "another server can read all messages",
+        (_, Some(Reason::DiskFullRepeatedly)) => {
+            "the server is likely to stop again, which disconnects its clients"
+        }
         (_, Some(Reason::GateFailed)) => "messages may be missing, and no other node may restart",
         (_, Some(reason)) if reason.code().starts_with("nimsforest_") => {
             "NimsForest may not do all of its work"

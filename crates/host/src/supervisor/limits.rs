@@ -30,6 +30,17 @@ pub struct SupervisorLimits {
 }
 
 impl SupervisorLimits {
+    /// Returns the delay before the next start, after `attempt` earlier failures. It doubles with each, and `jitter`, from
+    /// 0 to 1, scales it by a factor of 0.5 to 1.5, so that the nodes of a forest do not restart in lockstep. A crash loop
+    /// goes straight to the maximum, with jitter.
+    #[must_use]
+    pub fn backoff_delay(&self, attempt: u32, is_crash_loop: bool, jitter: f64) -> Duration {
+        let factor = 2u32.saturating_pow(attempt);
+        let base = self.backoff_initial.saturating_mul(factor).min(self.backoff_max);
+        let base = if is_crash_loop { self.backoff_max } else { base };
+        base.mul_f64(0.5 + jitter.clamp(0.0, 1.0)).clamp(self.backoff_initial, self.backoff_max)
+    }
+
     /// Returns the backoff for a child process that exits after being healthy for [`SupervisorLimits::stable_after`].
     /// It is just long enough to determine the cause of the exit.
     pub(super) fn backoff_after_stable_run(&self) -> Duration {

@@ -133,3 +133,30 @@ fn advised_command_starts_the_servers_on_a_full_disk_so_that_a_stream_can_be_pur
     cli.wait_until_healthy("grove", 3);
     client.publish_numbered("bulk.new", 10);
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn doctor_reports_servers_that_run_between_repeated_stops_until_the_disk_has_room() {
+    let cli = LocalForestCliFixture::new();
+    let disk = SizeLimitedTmpfs::at(cli.state.path());
+    disk.resize(512);
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    let addresses = cli.addresses("grove", 4222);
+    create_stream(&BlockingJetStreamTestClient::connect(&addresses), "orders");
+    let count_servers =
+        || cli.processes().iter().filter(|(_, line)| line.contains("nats-server.conf")).count();
+
+    for _ in 0..2 {
+        disk.resize_leaving(ALMOST_FULL_MIB);
+        wait_for_value("all servers have exited", count_servers, |count| *count == 0);
+        disk.resize_leaving(160);
+        wait_for_value("all servers have started", count_servers, |count| *count == 3);
+    }
+
+    let finding = cli.wait_for_finding("disk_full_repeatedly");
+    assert!(finding["next"].as_str().unwrap().contains("enlarge the disk"), "{finding:#}");
+
+    disk.resize_leaving(512);
+    cli.wait_until_doctor_is_clean();
+    BlockingJetStreamTestClient::connect(&addresses).publish_numbered("orders.new", 10);
+}

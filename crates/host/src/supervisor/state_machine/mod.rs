@@ -318,7 +318,7 @@ impl SupervisorState {
     }
 
     fn back_off(&mut self, now: SupervisorEventTimeAndJitter, limits: &SupervisorLimits) {
-        let delay = backoff_delay(self.attempt, self.crash_loop, now.jitter, limits);
+        let delay = limits.backoff_delay(self.attempt, self.crash_loop, now.jitter);
         self.attempt = self.attempt.saturating_add(1);
         self.phase = SupervisorPhase::Backoff { until: now.at + delay };
     }
@@ -331,13 +331,4 @@ impl SupervisorState {
             self.crash_loop = false;
         }
     }
-}
-
-/// Returns the delay before the next start. It doubles with each failure and is jittered by a factor of 0.5 to 1.5, so
-/// that the nodes of a forest do not restart in lockstep. A crash loop goes straight to the maximum, with jitter.
-fn backoff_delay(attempt: u32, crash_loop: bool, jitter: f64, limits: &SupervisorLimits) -> Duration {
-    let factor = 2u32.saturating_pow(attempt);
-    let base = limits.backoff_initial.saturating_mul(factor).min(limits.backoff_max);
-    let base = if crash_loop { limits.backoff_max } else { base };
-    base.mul_f64(0.5 + jitter.clamp(0.0, 1.0)).clamp(limits.backoff_initial, limits.backoff_max)
 }

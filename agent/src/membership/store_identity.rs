@@ -221,6 +221,11 @@ impl NodeStoreIdentityChecker {
 
     /// Records that the operator has accepted the permanent loss of the store. The node then joins like a new one.
     pub fn accept_loss(&self) -> Result<(), Fault> {
+        // These are the files that the server wrote after its store had vanished.
+        if store::classify(&self.data_dir)? == JetStreamStoreContentKind::Standalone {
+            store::move_aside(&self.data_dir, "lost")?;
+        }
+
         let record = ExpectedStoreIdentity {
             id: new_store_id(),
             starts: 0,
@@ -309,7 +314,7 @@ impl NodeStoreIdentityChecker {
                 Fault::new(Reason::StoreMissing, message)
             }
             (StoreIdentityMismatch::Emptied, None) => {
-                let message = format!("this node's store in {dir} was emptied: only its marker file remains");
+                let message = format!("this node's store in {dir} was emptied");
                 Fault::new(Reason::StoreMissing, message)
                     .with_remedy(format!("restore the jetstream/ directory in {dir}; {LOST_STORE_REMEDY}"))
             }

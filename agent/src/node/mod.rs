@@ -37,7 +37,7 @@ pub use hang::{DetectedServerHang, NatsServerHangKind};
 pub use join_slots::ClusterJoinSlotTracker;
 pub use nats_checks::EngineProbeResult;
 pub use network::{NodeAddresses, ObservedNetwork};
-pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate};
+pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate, VanishedStore};
 pub use probe_result::{ClientCounts, MAX_PROBE_DURATION, NodeHealthProbeResult, ProberReport};
 pub use share::{ObservedClusterRecord, ObservedRegistry, ObservedSecrets, ObservedShare};
 pub use status::{

@@ -2,7 +2,7 @@
 //! reconciler updates it.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
@@ -33,6 +33,8 @@ pub struct ObservedNodeState {
     pub engine: ObservedEngine,
     /// The fault for which the engine is kept stopped, while the disk of its store is almost full.
     pub full_disk: Option<Fault>,
+    /// Set while the engine runs, although its store is gone.
+    pub vanished_store: Option<VanishedStore>,
     /// The witness process.
     pub witness: ObservedChildProcess,
     /// The ingress server process.
@@ -51,6 +53,15 @@ pub struct ObservedNodeState {
     pub panic: Option<Fault>,
     /// Whether the node is idle and is therefore polled less often.
     pub is_idle: bool,
+}
+
+/// A store that has vanished or been replaced under the running engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VanishedStore {
+    /// Time of the first of the checks in a row that have not found it.
+    pub since: Instant,
+    /// Whether that is confirmed, and the other servers keep a quorum without this one.
+    pub must_stop: bool,
 }
 
 /// The subjects on which this node's part in the cluster depends. The steps that start and stop members of the meta
@@ -117,6 +128,8 @@ pub enum ObservedStateUpdate {
     QuarantinedFiles(Vec<String>),
     /// A recent forgery in the registry or the cluster record.
     Tampering(Option<Fault>),
+    /// Whether the engine runs without its store.
+    VanishedStore(Option<VanishedStore>),
     /// Current file identity of the engine binary.
     Binary(FileIdentity),
     /// Current file identity of the standby server's binary.
@@ -237,6 +250,7 @@ impl ObservedNodeState {
                 }
             }
             ObservedStateUpdate::QuarantinedFiles(names) => self.share.quarantined_files = names.into(),
+            ObservedStateUpdate::VanishedStore(store) => self.vanished_store = store,
             ObservedStateUpdate::Binary(identity) => self.engine.binary_identity = Some(identity),
             ObservedStateUpdate::StandbyBinary(identity) => {
                 self.engine.standby_binary_identity = Some(identity);

@@ -405,6 +405,12 @@ impl Reconciler {
         }
 
         self.stop_engine_if_removed();
+        if name == ReconcileStepName::DataDir
+            && self.observed.vanished_store.is_some_and(|store| store.must_stop)
+        {
+            let reason = "its store has vanished".to_owned();
+            self.children.engine.set_desired(ChildProcessControlRequest::Stop { reason });
+        }
         self.publisher.publish_observed(&self.observed);
         self.steps.record_check(name, outcome.result, &self.observed);
     }

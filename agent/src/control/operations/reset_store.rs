@@ -26,6 +26,8 @@ const STABLE_POLLS_THRESHOLD: u32 = 10;
 /// Maximum wait for a peer to be reported reachable. The agent probes its peers every few seconds, or less often on a
 /// busy machine.
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum wait for a server without a store to stop. It allows for two checks and the grace period of the stop.
+const ENGINE_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl ControlOperation {
     pub(super) async fn accept_empty_store(
@@ -65,6 +67,7 @@ impl ControlOperation {
             return Err(Fault::new(Reason::FounderLost, message));
         }
 
+        self.require_stopped_engine().await?;
         self.require_meta_leader().await?;
 
         if !self.announce_store_loss().await {
@@ -77,6 +80,21 @@ impl ControlOperation {
         self.wake_reconciler();
         self.note("starting the node with an empty store");
         Ok(())
+    }
+
+    /// Waits for the reconciler to stop a server whose store has vanished under it.
+    async fn require_stopped_engine(&self) -> Result<(), Fault> {
+        let mut observed = self.daemon.observed.clone();
+        if timeout(ENGINE_STOP_TIMEOUT, observed.wait_for(|state| state.engine.pid().is_none())).await.is_ok()
+        {
+            return Ok(());
+        }
+
+        let message = "cannot rejoin with an empty store: this node's server still runs, because the other nodes would \
+                       have no quorum without it; nothing was changed";
+        let remedy =
+            "run `morpheus doctor FOREST`, repair the other nodes first, and then run this command again";
+        Err(Fault::new(Reason::StoreMissing, message).with_remedy(remedy))
     }
 
     /// Refuses while the forest has no quorum. An empty server could not restore it, and would only hide that it is lost.

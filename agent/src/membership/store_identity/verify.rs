@@ -56,7 +56,9 @@ pub(super) fn verify_store(
     let ids_match = previous.zip(own_marker).is_some_and(|(record, marker)| record.id == marker.id);
     let files = if ids_match { StoreIdentityFiles::InSync } else { StoreIdentityFiles::Pending };
 
-    if evidence.store == JetStreamStoreContentKind::Empty {
+    // A server that runs on an emptied store creates directories for new streams and consumers, but not for the meta group.
+    let has_only_leftovers = evidence.was_member && evidence.store == JetStreamStoreContentKind::Standalone;
+    if evidence.store == JetStreamStoreContentKind::Empty || has_only_leftovers {
         // A member's store is never empty.
         let is_own_store = ids_match || (previous.is_none() && own_marker.is_some());
         if evidence.was_member && is_own_store {

@@ -11,9 +11,10 @@ use forest_core::node_files::node_info::{self, NodeInfoFileError};
 use forest_host::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
 
 use super::blocking::{ensure_dir_creatable, run_blocking};
+use super::vanished_store;
 use crate::config::AgentSettings;
 use crate::membership::store_identity::{NodeStoreIdentityChecker, StoreIdentityFiles};
-use crate::node::ObservedNodeState;
+use crate::node::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate, VanishedStore};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Step `node_info`: keeps this node's identity in `node-info.json`. The file has mode 0644 because NimsForest and
@@ -118,13 +119,18 @@ impl ReconcileStep for NodeInfoFileReconcileStep {
 /// node's.
 #[derive(Debug, Clone)]
 pub struct DataDirReconcileStep {
+    node: NodeId,
     path: PathBuf,
     store: NodeStoreIdentityChecker,
 }
 
 impl DataDirReconcileStep {
     pub fn new(settings: &AgentSettings) -> Self {
-        Self { path: settings.engine.data_dir.clone(), store: NodeStoreIdentityChecker::new(settings) }
+        Self {
+            node: settings.node.clone(),
+            path: settings.engine.data_dir.clone(),
+            store: NodeStoreIdentityChecker::new(settings),
+        }
     }
 
     /// Checks that the JetStream directory is usable and that its store belongs to this node.
@@ -168,19 +174,27 @@ impl DataDirReconcileStep {
 }
 
 impl ReconcileStep for DataDirReconcileStep {
-    /// Whether the engine is running.
-    type Inputs = bool;
+    type Inputs = (ObservedClusterMember, Option<VanishedStore>);
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
-        observed.engine.pid().is_some()
+        (observed.cluster_member(), observed.vanished_store)
     }
 
-    async fn check(self, is_engine_running: bool) -> ReconcileStepCheckOutcome {
-        run_blocking(move || self.compare(is_engine_running)).await.into()
+    async fn check(self, (observed, previous): Self::Inputs) -> ReconcileStepCheckOutcome {
+        let node = self.node.clone();
+        let is_engine_running = observed.engine.pid().is_some();
+        let result = run_blocking(move || self.compare(is_engine_running)).await;
+
+        let vanished = match &result {
+            Ok(_) => None,
+            Err(fault) => vanished_store::assess(node.as_str(), fault, previous, &observed).await,
+        };
+        ReconcileStepCheckOutcome::new(result, vec![ObservedStateUpdate::VanishedStore(vanished)])
     }
 
-    async fn apply(self, is_engine_running: bool) -> Result<String, Fault> {
-        let Self { path, store } = self;
+    async fn apply(self, (observed, _): Self::Inputs) -> Result<String, Fault> {
+        let Self { path, store, .. } = self;
+        let is_engine_running = observed.engine.pid().is_some();
         let create = move || {
             // The store may have changed since the check.
             store.check()?;
@@ -195,7 +209,7 @@ impl ReconcileStep for DataDirReconcileStep {
         run_blocking(create).await
     }
 
-    async fn preflight(self, _: bool, is_drifted: bool) -> Result<(), Fault> {
+    async fn preflight(self, _: Self::Inputs, is_drifted: bool) -> Result<(), Fault> {
         if !is_drifted {
             return Ok(());
         }

@@ -29,6 +29,7 @@ mod share;
 mod step;
 mod tls_ports;
 mod trust;
+mod vanished_store;
 mod witness;
 
 use std::ffi::OsStr;

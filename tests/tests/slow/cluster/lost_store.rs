@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::nats;
 use forest_tests::node::Node;
 use forest_tests::process::signal;
@@ -10,8 +11,9 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::cluster::{TestForest, wait_for_zero_restarts};
-use crate::common::streams::{create_stream_with_one_message, message_count};
+use crate::common::streams::{create_orders_stream, create_stream_with_one_message, message_count};
 
 #[test]
 #[ignore = "slow: make test-slow"]
@@ -71,6 +73,49 @@ fn node_that_lost_its_jetstream_store_rejoins_only_after_the_operator_accepts_an
     );
     forest.wait_until_healthy();
     forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn server_whose_store_has_vanished_stops_unless_the_quorum_needs_it() {
+    let cli = LocalForestCliFixture::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    create_orders_stream(&client);
+    client.publish_numbered("orders.new", 10);
+    let store = |number| cli.share_dir().join(format!("forests/grove/grove-node-{number}/data/jetstream"));
+    let hidden_store = store(2).with_extension("hidden");
+    let engines = cli.engine_pids();
+
+    // Neither server may stop, because only one would be left.
+    fs::rename(store(2), &hidden_store).unwrap();
+    fs::remove_dir_all(store(1)).unwrap();
+    let finding = wait_for_value(
+        "doctor names the first node",
+        || cli.wait_for_finding("store_missing"),
+        |finding| finding["nodes"][0] == "grove-node-1",
+    );
+    let advice = finding["next"].as_str().unwrap().split('`').nth(1).unwrap();
+    let follow_advice = || cli.raw_command(&advice.split(' ').skip(1).collect::<Vec<_>>()).output().unwrap();
+    let refusal = String::from_utf8(follow_advice().stderr).unwrap();
+    assert!(refusal.contains("server still runs"), "{refusal}");
+    cli.assert_engines_not_restarted(&engines);
+
+    // The running server writes the directories of a new consumer into its emptied store.
+    fs::rename(&hidden_store, store(2)).unwrap();
+    client.request(
+        "CONSUMER.CREATE.orders.late",
+        &json!({"stream_name": "orders", "config": {"durable_name": "late"}}),
+    );
+    wait_for_value("the first server has stopped", || cli.engine_pids(), |pids| pids[0].is_null());
+
+    let output = follow_advice();
+    assert!(output.status.success(), "{advice}: {output:?}");
+    cli.wait_until_doctor_is_clean();
+    assert_eq!(cli.engine_pids()[1..], engines[1..]);
+    BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)[..1])
+        .publish_numbered("orders.new", 10);
+    cli.run_ok(&["stream", "verify", "grove"]);
 }
 
 /// Freezes the server of a second node, so that the third has no quorum.

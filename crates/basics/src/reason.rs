@@ -70,6 +70,9 @@ reasons! {
     ShareDead = "share_dead", "wait for the agent to remount the share";
     /// Nothing is mounted at the mountpoint.
     ShareNotMounted = "share_not_mounted", "start the agent with `forest-agent run`, which mounts the share";
+    /// The registry's directory was on a file system of its own, which is no longer mounted on this node.
+    ShareVolumeMissing = "share_volume_missing",
+        "mount it, and the agent resumes automatically; after a deliberate move, delete share-volume.json in state_dir";
     /// The member that keeps the built-in share does not serve it. Streams keep working.
     ShareHostUnreachable = "share_host_unreachable",
         "allow TCP port 8223 between the nodes, and run `morpheus node repair FOREST`, which starts that node or moves the share";

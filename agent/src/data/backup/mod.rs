@@ -23,6 +23,7 @@ use forest_host::share::{ShareDir, ShareDirError};
 use forest_shared_file::safe_open;
 
 use crate::config::AgentSettings;
+use crate::host::share_volume::ShareVolumeChecker;
 
 /// Opens the repository to which the backups of this node's forest go: that in the bucket of `backup.to`, or else that on
 /// the share.
@@ -52,7 +53,10 @@ pub fn open_share_repository(
     }
     let path = settings.registry.parent().unwrap_or(Path::new("/"));
     let directory = match &settings.share {
-        None => BackupDirectory::at(path)?,
+        None => {
+            ShareVolumeChecker::new(settings).check()?;
+            BackupDirectory::at(path)?
+        }
         Some(share) => {
             let root = ShareDir::open_mountpoint(&share.mountpoint).map_err(ShareDirError::into_fault)?;
             let relative = path.strip_prefix(&share.mountpoint).unwrap_or(path);

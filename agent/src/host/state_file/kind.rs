@@ -46,6 +46,8 @@ state_files! {
     MemoryStreamDemand = (State, "memory-streams.json"),
     /// Identity of this node's JetStream store. If it is lost, the marker inside the store is used.
     StoreIdentity = (State, "store.json"),
+    /// The mount point of a share that the agent does not mount itself. If it is lost, the current one is recorded.
+    ShareVolume = (State, "share-volume.json"),
     /// Digest of the key of an encrypted store. If it is lost, the running server's key is recorded again.
     StoreEncryption = (State, "store.encryption.json"),
     /// Server version that last used the store, kept to prevent downgrades. If it is lost, the server's log and the

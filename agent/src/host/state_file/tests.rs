@@ -4,6 +4,7 @@ use forest_basics::testing::sample_path;
 
 use super::*;
 use crate::acme::schedule::AcmeState;
+use crate::host::share_volume::ShareVolumeRecord;
 use crate::membership::join_marker::MetaGroupJoinProgress;
 use crate::membership::leave::request::NodeLeaveRequest;
 use crate::membership::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
@@ -49,6 +50,10 @@ fn agent_state_files_round_trip_through_the_json_of_the_current_format_version()
     assert_round_trip::<AcmeState>(
         "acme.json",
         r#"{"certificate":{"directory":"https://ca.example.org/dir","identifiers":["192.0.2.1"],"chain_and_key":"PEM","not_before":"2027-01-01T00:00:00Z","not_after":"2027-01-07T16:00:00Z"},"settings_digest":"0a1b","attempts":[2,"2027-01-04T08:00:05Z"],"failure":{"reason":"acme_order_failed","message":"timed out","since":"2027-01-04T08:00:00Z","last_at":"2027-01-04T08:00:05Z"},"directory":"https://ca.example.org/dir","failed_validation_at":null,"issuances":[{"at":"2027-01-01T00:00:00Z","identifiers":["192.0.2.1"]}]}"#,
+    );
+    assert_round_trip::<ShareVolumeRecord>(
+        "share-volume.json",
+        r#"{"dir":"/mnt/nfs/forest","mountpoint":"/mnt/nfs"}"#,
     );
     assert_round_trip::<MemoryStreamDemand>("memory-streams.json", r#"{"bytes":16777216}"#);
     assert_round_trip::<ExpectedStoreIdentity>(

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
 use super::registry::READ_TIMEOUT;
 use crate::host::opened_share::OpenedShare;
+use crate::host::share_volume::ShareVolumeChecker;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::reconciler::steps::{
     BuiltInShare, NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
@@ -40,6 +41,7 @@ pub enum ShareReconcileStep {
     /// The registry's directory is a local path.
     Local {
         path: PathBuf,
+        volume: ShareVolumeChecker,
         /// The I/O worker that accesses the directory, because a local path can hang too.
         io_worker: Arc<IoWorker>,
     },
@@ -89,7 +91,11 @@ impl NodeRegistrar {
                 relative_dir: dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned(),
                 helper_socket: helper_socket.map(Path::to_owned),
             },
-            None => ShareReconcileStep::Local { path: dir.to_owned(), io_worker },
+            None => ShareReconcileStep::Local {
+                path: dir.to_owned(),
+                volume: ShareVolumeChecker::new(&self.settings),
+                io_worker,
+            },
         }
     }
 }
@@ -119,7 +125,7 @@ impl ReconcileStep for ShareReconcileStep {
         match self {
             Self::Mounted { share, relative_dir, .. } => check_mounted(share, relative_dir).await,
             Self::BuiltIn { share, io_worker } => check_built_in(share, io_worker).await,
-            Self::Local { path, io_worker } => check_local(path, io_worker).await,
+            Self::Local { path, volume, io_worker } => check_local(path, volume, io_worker).await,
         }
     }
 
@@ -129,7 +135,7 @@ impl ReconcileStep for ShareReconcileStep {
             Self::Mounted { share, .. } => share.apply().await.map(|status| status.describe()),
             // Its check reports no drift, because only an operator moves the share.
             Self::BuiltIn { .. } => Ok(String::new()),
-            Self::Local { path, io_worker } => {
+            Self::Local { path, io_worker, .. } => {
                 let operation = format!("creating {}", path.display());
                 let display_path = path.display().to_string();
                 let result = io_worker
@@ -190,13 +196,21 @@ async fn check_built_in(share: BuiltInShare, io_worker: Arc<IoWorker>) -> Reconc
     })
 }
 
-async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCheckOutcome {
+async fn check_local(
+    path: PathBuf,
+    volume: ShareVolumeChecker,
+    io_worker: Arc<IoWorker>,
+) -> ReconcileStepCheckOutcome {
     let operation = format!("opening {}", path.display());
     let display_path = path.display().to_string();
-    let open = move || match std::fs::metadata(&path) {
-        // `ShareDir::open_local` would create the directory, and a check must not write.
-        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
-        _ => ShareDir::open_local(&path).map(Some),
+    let checker = volume.clone();
+    let open = move || {
+        let mountpoint = checker.check()?;
+        match std::fs::metadata(&path) {
+            // `ShareDir::open_local` would create the directory, and a check must not write.
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+            _ => Ok(Some((ShareDir::open_local(&path).map_err(|err| unreadable_fault(&err))?, mountpoint))),
+        }
     };
 
     let opened = match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
@@ -204,14 +218,22 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> ReconcileStepCh
         Err(err) => return unavailable(Err(hung_fault(&err))),
     };
     match opened {
-        Ok(Some(dir)) => available(display_path, OpenedShare::Directory(dir), None),
+        Ok(Some((dir, mountpoint))) => {
+            available(display_path, OpenedShare::Directory(dir), None).with_persist(move || {
+                // A full state directory must not make the share unavailable.
+                if let Some(Err(fault)) = mountpoint.map(|mountpoint| volume.record(mountpoint)) {
+                    tracing::debug!("failed to record the share's mount point: {fault}");
+                }
+                Ok(Vec::new())
+            })
+        }
         Ok(None) => {
             let fault =
                 Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
             let fault = fault.with_remedy("wait for the agent to create the directory");
             unavailable(Ok(ReconcileStepSyncStatus::Drifted(fault)))
         }
-        Err(err) => unavailable(Err(unreadable_fault(&err))),
+        Err(fault) => unavailable(Err(fault)),
     }
 }
 

@@ -8,6 +8,7 @@ mod networks;
 mod operator_view;
 mod reinstall;
 mod silent;
+mod unmounted_share;
 mod upkeep;
 
 use forest_tests::cloud::CapturedCommandOutput;

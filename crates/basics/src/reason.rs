@@ -843,6 +843,9 @@ reasons! {
     SshNoKey = "ssh_no_key", "create one with `ssh-keygen -t ed25519`, or set machine.ssh.key_path";
     /// ssh to a node failed.
     SshFailed = "ssh_failed", "fix the error that ssh reports; run `morpheus config check ssh` to see what is required";
+    /// A machine of the forest has no IPv6 address, or no IPv4 address, and another node uses one of that family.
+    AddressFamilyMissing = "address_family_missing",
+        "give it such an address, or name addresses of the other family with `address=IP`";
     /// This machine has no IPv6 connectivity, and the nodes have only IPv6 addresses.
     NoIpv6 = "no_ipv6",
         "use a network with IPv6, or give the servers IPv4 addresses for a small extra charge: set \

@@ -141,6 +141,53 @@ pub(super) fn predict_auto_address(assigned: &[AssignedAddress]) -> Option<IpAdd
     ranked.min().map(|(_, _, ip)| ip)
 }
 
+/// A machine of the forest once its peer address is decided.
+#[derive(Debug, Clone)]
+pub(super) struct DecidedMachine<'a> {
+    pub(super) destination: &'a str,
+    pub(super) peer_address: IpAddr,
+    /// All of its global addresses.
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) is_new: bool,
+}
+
+impl DecidedMachine<'_> {
+    fn find_address_like(&self, other: IpAddr) -> Option<IpAddr> {
+        let mut addresses = std::iter::once(&self.peer_address).chain(&self.addresses);
+        addresses.find(|ip| ip.is_ipv6() == other.is_ipv6()).copied()
+    }
+}
+
+/// Checks that each new one of `machines` and every other have the address family that they need to reach each other.
+///
+/// # Errors
+/// Fails with `address_family_missing`, and names the first pair that cannot.
+pub(super) fn require_common_address_family(machines: &[DecidedMachine<'_>]) -> Result<(), CliError> {
+    let mut pairs = machines.iter().flat_map(|from| machines.iter().map(move |to| (from, to)));
+    let is_unreachable = |(from, to): &(&DecidedMachine<'_>, &DecidedMachine<'_>)| {
+        (from.is_new || to.is_new) && from.find_address_like(to.peer_address).is_none()
+    };
+    let Some((from, to)) = pairs.find(is_unreachable) else { return Ok(()) };
+
+    let family = if to.peer_address.is_ipv6() { "IPv6" } else { "IPv4" };
+    let message = format!(
+        "{} has no {family} address, so it cannot reach {} at {}; nothing was changed",
+        from.destination, to.destination, to.peer_address
+    );
+    let mut next = format!("give {} an {family} address", from.destination);
+    if !from.is_new {
+        next.push_str(" and run `morpheus node repair FOREST`");
+    }
+    if let Some(address) = to.find_address_like(from.peer_address) {
+        let machine = format!("{},address={address}", to.destination);
+        next = match to.is_new {
+            true => format!("{next}, or name the other machine as {machine}"),
+            false => format!("{next}, or first run `morpheus node repair FOREST --machine {machine}`"),
+        };
+    }
+    Err(CliError::new(Reason::AddressFamilyMissing, message).with_next(next))
+}
+
 fn conflict_error(destination: &str, ip: IpAddr) -> CliError {
     let message = format!(
         "{destination} and another machine of the forest both have the address {ip}, and morpheus found no \
@@ -218,6 +265,30 @@ mod tests {
         let lost = ip("192.168.56.9");
         assert_eq!(select(&[(SECOND_VM, Selected(lost))], &running), Ok(vec![Selected(ip("192.168.56.2"))]));
         assert_eq!(select(&[(SECOND_VM, Configured(lost))], &running), Ok(vec![Configured(lost)]));
+    }
+
+    #[test]
+    fn new_machine_and_the_others_need_the_address_families_of_each_other() {
+        // The first address of a machine is its peer address.
+        let check = |existing: &str, new: &str| {
+            let machines =
+                [("old", existing, false), ("new", new, true)].map(|(destination, text, is_new)| {
+                    let addresses: Vec<_> = text.split(' ').map(ip).collect();
+                    DecidedMachine { destination, peer_address: addresses[0], addresses, is_new }
+                });
+            require_common_address_family(&machines).err().map(|error| format!("{error:?}"))
+        };
+
+        assert_eq!(check("2001:db8::1 192.0.2.1", "192.0.2.2 2001:db8::2"), None);
+        assert_eq!(check("192.0.2.1 2001:db8::1", "192.0.2.2"), None);
+
+        let error = check("2001:db8::1 192.0.2.1", "192.0.2.2").unwrap();
+        assert!(
+            error.contains("new has no IPv6") && error.contains("--machine old,address=192.0.2.1"),
+            "{error}"
+        );
+        let error = check("192.0.2.1", "2001:db8::2 192.0.2.2").unwrap();
+        assert!(error.contains("old has no IPv6") && error.contains("as new,address=192.0.2.2"), "{error}");
     }
 
     #[test]

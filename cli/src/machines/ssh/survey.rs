@@ -16,7 +16,10 @@ use super::departure::explain_failed_login;
 use super::facts::{FoundStore, InstalledAgentConfig, MachineFacts, OwningNode};
 use super::inventory::{SshMachine, not_in_inventory_error};
 use super::paths::DEFAULT_DATA_DIR;
-use super::peer_address::{MachineAddresses, PeerAddress, select_peer_addresses};
+use super::peer_address::{
+    DecidedMachine, MachineAddresses, PeerAddress, predict_auto_address, require_common_address_family,
+    select_peer_addresses,
+};
 use super::plan::{identify_node, merge_peer_address, plan_member_store};
 use super::{NodeRegistryAccessMethod, SshProvider};
 use crate::binaries::elf::CpuArchitecture;
@@ -79,6 +82,7 @@ impl SshProvider {
         }
         survey.reject_duplicates()?;
         survey.select_addresses(scope.running, &machines)?;
+        survey.require_reachable_peers(scope.running, &machines)?;
         Ok(survey)
     }
 
@@ -478,6 +482,31 @@ impl MachineSurvey {
             }
         }
         Ok(())
+    }
+
+    /// Checks that the new machines and the `running` nodes have the address families to reach each other.
+    fn require_reachable_peers(
+        &self,
+        running: &BTreeMap<NodeId, Option<IpAddr>>,
+        recorded: &BTreeMap<NodeId, SshMachine>,
+    ) -> Result<(), CliError> {
+        let existing = running.iter().filter_map(|(node, address)| {
+            let machine = recorded.get(node)?;
+            let addresses = machine.addresses.clone();
+            Some(DecidedMachine {
+                destination: &machine.destination,
+                peer_address: (*address)?,
+                addresses,
+                is_new: false,
+            })
+        });
+        let new = self.unused.iter().filter_map(|MachinePlan { machine, facts, .. }| {
+            let peer_address =
+                machine.peer_address.ip().or_else(|| predict_auto_address(&facts.addresses))?;
+            let addresses = facts.addresses.iter().map(|assigned| assigned.address.addr()).collect();
+            Some(DecidedMachine { destination: &machine.destination, peer_address, addresses, is_new: true })
+        });
+        require_common_address_family(&existing.chain(new).collect::<Vec<_>>())
     }
 
     /// Returns the architecture of the machines. `recorded` is that of the forest's existing nodes.

@@ -159,3 +159,27 @@ fn machine_stays_manageable_after_its_address_changes_and_another_machine_is_nev
     assert_uninstalled(&machines, 1);
     assert!(!machines.disk_path(2, "etc/morpheus/agent.yaml").exists());
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn machine_without_ipv6_is_refused_in_the_plan_until_the_first_node_uses_ipv4() {
+    let machines = machines_with_share(2);
+    for host in 1..=3 {
+        configure_network(&machines, host, &format!("ip addr add 192.168.56.{host}/24 dev eth0"));
+    }
+    configure_network(&machines, 3, "ip -6 addr flush dev eth0 scope global");
+    let alias = machines.network.address(3);
+    machines.prepend_ssh_config(&format!("Host m2\n  HostName 192.168.56.3\n  HostKeyAlias {alias}"));
+    run_plant(&machines, "plant ssh --machine m1 --name grove --yes").assert_exit_code(0);
+
+    let error =
+        run_morpheus(&machines, "grow grove --nodes 1 --machine m2 --dry-run --json").json()["error"].take();
+    assert_eq!(error["reason"], "address_family_missing", "{error:#}");
+
+    let advice =
+        error["next"].as_str().unwrap().split('`').nth(1).unwrap().strip_prefix("morpheus ").unwrap();
+    run_morpheus(&machines, &format!("{advice} --yes")).assert_exit_code(0);
+    run_morpheus(&machines, "grow grove --nodes 1 --machine m2 --yes").assert_exit_code(0);
+    assert_eq!(registered_addresses(&machines), ["192.168.56.2", "192.168.56.3"]);
+    retry_until_success(&machines, "doctor grove");
+}

@@ -49,7 +49,8 @@ pub struct BackupForestArg {
     pub(crate) id: ForestId,
     /// The operators that the file lists.
     pub(crate) operators: Vec<OperatorPublicKey>,
-    /// The content of the file. It is not signed, so it only says where to find the backups and the machines.
+    /// The content of the file. It is not signed, so it only says where to find the backups, the machines and the
+    /// servers' binaries.
     pub(crate) spec: Option<Box<ForestSpec>>,
 }
 

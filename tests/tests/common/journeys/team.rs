@@ -244,10 +244,11 @@ pub(super) fn restore_after_the_loss_of_all_machines(journey: &mut Journey) {
     forest.run_ok(teardown);
     fs::remove_dir_all(forest.home().join(".local/state/morpheus")).unwrap();
     spec["machines"] = json!(forest.take_machines(lost.len()));
+    spec["engine"] = json!({"binary": nats::server()});
     fs::write(forest.home().join("grove.yaml"), spec.to_string()).unwrap();
 
     let mut restore = forest.command("backup restore grove.yaml --from latest --timeout 5m");
-    restore.arg("--agent-binary").arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server());
+    restore.arg("--agent-binary").arg(stripped_agent_binary());
     for name in ["AWS_ENDPOINT_URL", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"] {
         restore.env_remove(name);
     }

@@ -13,7 +13,7 @@ use forest_basics::reason::Reason;
 use forest_basics::time::rfc3339;
 use forest_core::backup::BackedUpDocument;
 use forest_core::signed_document::{DocumentRejection, ForestDocument};
-use forest_core::spec::MachineProviderKind;
+use forest_core::spec::{EngineSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;
 
 use super::{RestoreBackupArgs, RestoreOperation};
@@ -101,6 +101,10 @@ pub(super) async fn recreate_if_lost(
         spec.nodes = None;
     }
 
+    if let Some(file) = &forest.spec {
+        let is_confirmed = cx.ui.assumes_yes() && !dry_run;
+        use_engine_of_file(&file.engine, &mut spec.engine, &mut binaries, is_confirmed);
+    }
     if binaries.named_engine().is_some() {
         spec.engine.version = None;
     }
@@ -149,6 +153,29 @@ pub(super) async fn recreate_if_lost(
     ));
 
     restore.run_with(change).await.map(Some)
+}
+
+/// Selects the servers that a spec `file` names in place of those of the `lost` forest, unless the command line names them.
+///
+/// The file is not signed, so this machine runs none of its binaries unless the plan `is_confirmed` in advance. The nodes
+/// check them in any case.
+fn use_engine_of_file(
+    file: &EngineSpec,
+    lost: &mut EngineSpec,
+    binaries: &mut NodeBinaryAndMachineArgs,
+    is_confirmed: bool,
+) {
+    if binaries.named_engine().is_none() {
+        lost.version = file.version.or(lost.version);
+        if let Some(location) = &file.binary {
+            binaries.set_engine(lost.kind, location.clone());
+            binaries.has_unconfirmed_servers = !is_confirmed;
+        }
+    }
+    if binaries.standby_binary.is_none() && file.standby_binary.is_some() {
+        binaries.standby_binary.clone_from(&file.standby_binary);
+        binaries.has_unconfirmed_servers = !is_confirmed;
+    }
 }
 
 /// Selects the binaries that the `lost` forest ran, from this machine's copies or from their URL, unless the command line

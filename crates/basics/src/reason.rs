@@ -649,7 +649,7 @@ reasons! {
     BackupKey = "backup_key",
         "use the config.yaml of someone who was an operator when the backup was taken, or pass a key of \
          backup.recipients with --identity";
-    /// The last good backup has disappeared, although morpheus did not delete it.
+    /// The last good scheduled backup has disappeared, although morpheus did not delete it.
     BackupLost = "backup_lost",
         "find out what deleted it, and see what is left with `morpheus backup list FOREST`; then run \
          `morpheus doctor FOREST --acknowledge`";
@@ -693,7 +693,8 @@ reasons! {
     RouteToNonMember = "route_to_non_member",
         "stop that server if it is yours; otherwise compare its address with those of your machines, and see \
          docs/guides/runbook.md";
-    /// The clocks of two machines differ. A large difference makes them reject each other's TLS certificates.
+    /// The clocks of two machines differ. Each replica expires messages by its own clock, so they can expire early or late.
+    /// A large difference also makes the nodes reject each other's TLS certificates.
     ClockSkew = "clock_skew",
         "compare `date -u` on the machines, and run `sudo timedatectl set-ntp true` where it is wrong; the nodes \
          then recover automatically";

@@ -124,9 +124,9 @@ pub(super) fn find_clock_skew(state: &ForestState<'_>) -> Vec<Problem> {
         .reports()
         .any(|report| report.checks[HealthCheckName::PeersReachable].has_reason(Reason::ClockSkew));
     let effect = if breaks_tls {
-        "the nodes reject each other's TLS certificates"
+        "the nodes reject each other's TLS certificates, and messages can expire early or late"
     } else {
-        "TLS certificates may be rejected"
+        "messages can expire early or late, and TLS certificates may be rejected"
     };
 
     let remedy = state.usual_remedy(Reason::ClockSkew);

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_core::health::HealthReport;
-use forest_core::nats::jetstream_config::JetStreamSection;
+use forest_core::nats::jetstream_config::{JetStreamSection, StoreSizeLimit};
+use forest_core::nats::quirks::reloads_higher_store_limits;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::server_config::{ConfiguredServer, ServerConfig};
 
@@ -74,7 +75,7 @@ impl Planner<'_> {
             let keys = |server| match document.spec.engine.kind {
                 // Its only setting is `jetstream.sync`, which the agent carries out itself.
                 Some(EngineKind::Nimsforest) => BTreeSet::new(),
-                _ => keys_that_need_restart(&document.server_config_of(node), desired, server),
+                _ => keys_that_need_restart(&document.server_config_of(node), desired, server, report),
             };
             // An engine that is down gets the new configuration when its supervisor next starts it.
             if is_engine_running(report)
@@ -151,11 +152,13 @@ fn describe_secrets(document: &ForestDocument, desired: &ServerConfig, summary: 
     }
 }
 
-/// Returns the dotted keys of the spec that keep `server` from going from one configuration to another by a reload.
+/// Returns the dotted keys of the spec that keep `server` on the node of `report` from going from one configuration to another
+/// by a reload.
 fn keys_that_need_restart(
     from: &ServerConfig,
     to: &ServerConfig,
     server: ConfiguredServer,
+    report: &HealthReport,
 ) -> BTreeSet<String> {
     let start_only =
         |config: &ServerConfig| config.resolve().unwrap_or_default().for_server(server).start_only();
@@ -164,7 +167,10 @@ fn keys_that_need_restart(
 
     let effective =
         |section: JetStreamSection| JetStreamSection { sync: Some(section.sync_policy()), ..section };
-    if server == ConfiguredServer::Engine && effective(from.jetstream) != effective(to.jetstream) {
+    if server == ConfiguredServer::Engine
+        && effective(from.jetstream) != effective(to.jetstream)
+        && !reloads_limits(from.jetstream, to.jetstream, report)
+    {
         keys.insert("jetstream".to_owned());
     }
 
@@ -182,4 +188,24 @@ fn keys_that_need_restart(
         }
     }
     keys
+}
+
+/// Returns whether the engine of `report` is certain to go from one section to the other by reloading higher limits.
+fn reloads_limits(from: JetStreamSection, to: JetStreamSection, report: &HealthReport) -> bool {
+    let version = report.engine.version.as_ref().and_then(|version| version.parse().ok());
+    let Some(usage) = &report.jetstream else { return false };
+
+    let is_not_lower = |from, to, running_bytes| match (from, to) {
+        _ if from == to => true,
+        (_, Some(StoreSizeLimit::Bytes(bytes))) => bytes >= running_bytes,
+        (Some(StoreSizeLimit::Percent(old)), Some(StoreSizeLimit::Percent(new))) => new >= old,
+        // Only the node knows the size of its disk and its memory.
+        _ => false,
+    };
+    let file_limit =
+        |section: JetStreamSection| section.max_file_store.or(Some(StoreSizeLimit::DEFAULT_FOR_FILES));
+    version.is_some_and(reloads_higher_store_limits)
+        && from.sync_policy() == to.sync_policy()
+        && is_not_lower(file_limit(from), file_limit(to), usage.storage_limit_bytes)
+        && is_not_lower(from.max_memory_store, to.max_memory_store, usage.memory_limit_bytes)
 }

@@ -122,7 +122,7 @@ fn kill_node(node: &mut Node) {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn larger_disk_raises_the_store_limit_at_the_next_engine_start() {
+fn larger_disk_raises_the_store_limit_without_a_restart() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let disk = SizeLimitedTmpfs::for_node_dirs(&grove, &["jetstream"]);
     disk.resize(100);
@@ -135,11 +135,10 @@ fn larger_disk_raises_the_store_limit_at_the_next_engine_start() {
         )
     };
     wait_for_limit(75);
+    let engine = grove.engine_pid();
 
     disk.resize(400);
-    let check = grove.wait_for_reason("engine:process", "engine_restart_needed");
-    assert!(check["output"].as_str().unwrap().contains("jetstream.max_file_store"), "{check}");
-    process::signal(grove.engine_pid(), Signal::KILL);
 
     wait_for_limit(300);
+    assert_eq!(grove.engine_pid(), engine);
 }

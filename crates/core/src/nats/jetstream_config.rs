@@ -157,6 +157,8 @@ pub enum StoreSizeLimit {
 impl StoreSizeLimit {
     /// The smallest limit that both the oldest and the newest supported nats-server accept.
     pub const MIN_BYTES: u64 = 1 << 20;
+    /// The limit for file streams if none is configured.
+    pub const DEFAULT_FOR_FILES: Self = Self::Percent(75);
 
     /// Returns the limit in bytes, given the size of the file system or the memory in bytes. A percentage is rounded
     /// down to whole MiB.

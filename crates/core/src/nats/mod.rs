@@ -5,4 +5,5 @@ pub mod jetstream_config;
 pub mod meta_voters;
 pub mod monitor;
 pub mod names;
+pub mod quirks;
 pub mod subjects;

@@ -10,6 +10,7 @@ use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
 use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
 use super::server_options::engine_restart_fault;
+use super::store_options::RunningEngineStore;
 use crate::node::ObservedClusterMember;
 use crate::servers::engine::files;
 use crate::servers::engine::launch_digest::EngineLaunchConfigHash;
@@ -95,10 +96,12 @@ impl EngineReconcileStep {
         };
 
         let restart = self.restart_status(observed)?;
+        let store = RunningEngineStore::observe(settings, observed);
+        let has_current_limits = store.and_then(|store| store.options_to_reload(settings)).is_none();
         Ok(ObservedEngineState {
             service_user_error: spec.command.service_user().err(),
             is_config_written: spec.is_written(),
-            is_config_loaded: spec.is_loaded(),
+            is_config_loaded: spec.is_loaded() && has_current_limits,
             launch_match,
             unreloadable_change: engine_restart_fault(settings, spec),
             start_blocker: pid

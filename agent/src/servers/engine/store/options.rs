@@ -26,7 +26,6 @@ use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileK
 use crate::servers::engine::config_comments::{JETSTREAM_COMMENT, from_comment};
 use crate::servers::engine::{EngineProperties, config_files, store};
 
-const DEFAULT_FILE_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(75);
 const DEFAULT_MEMORY_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(25);
 const MAX_DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 /// The memory that streams need is recorded in steps of this many bytes, so that the record rarely changes.
@@ -92,7 +91,7 @@ impl JetStreamStoreOptions {
                 Some(limit) => limit.to_bytes(memory),
                 None => DEFAULT_MEMORY_LIMIT.to_bytes(memory).min(MAX_DEFAULT_MEMORY_BYTES),
             },
-            max_file: section.max_file_store.unwrap_or(DEFAULT_FILE_LIMIT).to_bytes(disk),
+            max_file: section.max_file_store.unwrap_or(StoreSizeLimit::DEFAULT_FOR_FILES).to_bytes(disk),
         }
     }
 
@@ -107,6 +106,26 @@ impl JetStreamStoreOptions {
             return Ok(Vec::new());
         }
         Ok(self.changes_to(Self::for_next_start(settings)?, section))
+    }
+
+    /// Returns the options that bring a server with these options up to date, if that takes only higher limits. Writes
+    /// nothing.
+    ///
+    /// # Errors
+    /// Fails like [`Self::for_next_start`].
+    pub fn with_raised_limits(self, settings: &AgentSettings) -> Result<Option<Self>, Fault> {
+        if self.changes_at_next_start(settings)?.is_empty() {
+            return Ok(None);
+        }
+
+        let next = Self::for_next_start(settings)?;
+        let raised = Self {
+            max_memory: self.max_memory.max(next.max_memory),
+            max_file: self.max_file.max(next.max_file),
+            ..self
+        };
+        let is_sufficient = raised.changes_to(next, &configured_jetstream_section(settings)).is_empty();
+        Ok(if is_sufficient { Some(raised) } else { None })
     }
 
     fn changes_to(self, next: Self, section: &JetStreamSection) -> Vec<String> {

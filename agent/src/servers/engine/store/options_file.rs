@@ -1,8 +1,8 @@
 //! The file with the engine's [`JetStreamStoreOptions`], which its configuration includes.
 //!
 //! nats-server refuses a whole reload, including new routes and credentials, if `sync_interval` has changed or a limit
-//! is lower. Before 2.12.7 it also refuses a higher limit. This file therefore gets new values only before a start.
-//! While a server runs, the file holds the values that the server reports.
+//! is lower. Before 2.12.7 it also refuses a higher limit. While a server runs, the file therefore holds the values that
+//! the server reports, or higher limits that it can reload. It gets any other value only before a start.
 
 use std::path::{Path, PathBuf};
 
@@ -52,7 +52,7 @@ impl<'a> StoreOptionsFile<'a> {
         write_for_user(self.user(), &self.path, &text)
     }
 
-    /// Makes the file hold `options`, which the running server `pid` has reported.
+    /// Makes the file hold `options`, which the running server `pid` has reported or can reload.
     ///
     /// # Errors
     /// Fails with `state_dir` if the file cannot be written.

@@ -24,6 +24,7 @@ use super::{AgentCliCommandError, connect, try_block_on};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
 use crate::data::backup::temp_server::{TempNatsServer, TempServerOptions};
+use crate::membership::rescue::system_client;
 use crate::servers::engine::EngineProperties;
 
 pub(super) fn plan(
@@ -73,7 +74,8 @@ async fn open(settings: &AgentSettings, spec: &ForestSpec) -> Result<DeclaredStr
         max_duplicate_window: window.unwrap_or_default().as_nanos().try_into().unwrap_or_default(),
     };
     let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
-    Ok(DeclaredStreams { nats, limits, observer })
+    let system = system_client(settings).await.ok();
+    Ok(DeclaredStreams { nats, system, limits, observer })
 }
 
 /// Returns the `jetstream.limits` that this node's server has once `spec` is applied. Those in agent.yaml come first.

@@ -29,7 +29,7 @@ const NORMAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Connects to the local server as the user of the system account.
-pub(super) async fn system_client(settings: &AgentSettings) -> Result<NatsClient, Fault> {
+pub async fn system_client(settings: &AgentSettings) -> Result<NatsClient, Fault> {
     let engine = EngineProperties::of(settings);
     if !engine.has_system_user {
         let message =

@@ -200,7 +200,7 @@ impl Planner<'_> {
                 return Err(fault.clone().into());
             }
             Some(fault) => self.note(format!(
-                "the command will make the other changes, and then fail: {}",
+                "{}; the command makes the listed changes first, and fails only if that is still so",
                 sanitize::line(&fault.message)
             )),
             None => {}

@@ -618,15 +618,15 @@ reasons! {
         "run `nats consumer rm STREAM CONSUMER`, which loses nothing, because no client can resume a clean session";
     /// A node's file or memory store is above 85 % of its limit.
     StoreNearlyFull = "store_nearly_full",
-        "limit undeclared streams with `nats stream edit STREAM --max-age AGE`, or delete messages with `nats \
-         stream purge STREAM --keep N`; to keep them, enlarge the disk or raise the limit in the jetstream section \
-         of the spec";
-    /// A node's file or memory store has reached its limit, so its server refuses new messages.
+        "enlarge the disk, or raise the limit in the jetstream section of the spec and run `morpheus apply -f FILE`; \
+         to delete old messages instead, limit undeclared streams with `nats stream edit STREAM --max-age AGE`, or \
+         run `nats stream purge STREAM --keep N`";
+    /// A node's file or memory store has reached its limit. Its server refuses new messages and gives up its leaders, so
+    /// a stream whose replicas are all full cannot be read either.
     StoreFull = "store_full",
-        "discard an undeclared stream's oldest messages with `nats stream edit STREAM --max-bytes SIZE`, which takes \
-         effect even if it times out; to keep them, raise jetstream.max_file_store or max_memory_store in the spec \
-         and run `morpheus apply -f FILE`; a limit in agent.yaml needs a reload of the agent and `forest-agent \
-         restart`";
+        "enlarge the disk, or raise jetstream.max_file_store or max_memory_store in the spec and run `morpheus apply \
+         -f FILE` (in agent.yaml, reload the agent); to delete an undeclared stream's oldest messages instead, run \
+         `nats stream edit STREAM --max-bytes SIZE --discard old`, which takes effect even if it times out";
     /// The stream inventory was requested by a caller that is not the node itself, a peer or an operator.
     StreamsHidden = "streams_hidden",
         "run `morpheus stream list FOREST` with an operator key that the nodes trust and a correct clock, or `sudo \

@@ -83,6 +83,21 @@ impl NatsClient {
         self.send_stream_config(stream, &config).await
     }
 
+    /// Makes `stream` delete its oldest messages beyond `max_bytes`. It needs no leader, because the caller has read the
+    /// `stored` configuration from a replica. Only the limit and the discard policy change.
+    pub(crate) async fn trim_stream(
+        &self,
+        stream: &str,
+        mut stored: StreamConfig,
+        max_bytes: i64,
+    ) -> NatsResult<()> {
+        stored.max_bytes = max_bytes;
+        stored.other.insert("discard".to_owned(), "old".into());
+        // The server allows this only with `discard: new`.
+        stored.other.remove("discard_new_per_subject");
+        self.send_stream_config(stream, &stored).await
+    }
+
     /// Gives `stream` the configuration `config`, except for the placement. The replica count only goes into the journal,
     /// from which the [mover](crate::mover) reaches it.
     pub(crate) async fn replace_stream_config(

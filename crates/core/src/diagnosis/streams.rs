@@ -146,15 +146,16 @@ impl StreamProblem {
             Some(Reason::StreamMissing | Reason::StreamOffline | Reason::StreamLeaderless) => {
                 "applications can neither publish nor consume there"
             }
-            Some(Reason::StoreFull | Reason::AccountFull | Reason::StreamFull | Reason::StreamClosed) => {
+            Some(Reason::StoreFull) => {
+                "all streams there refuse messages and can lose their leaders, so consumers cannot drain them"
+            }
+            Some(Reason::AccountFull | Reason::StreamFull | Reason::StreamClosed) => {
                 "new messages are refused"
             }
-            Some(
-                Reason::StoreNearlyFull
-                | Reason::AccountNearlyFull
-                | Reason::DiskFilledByStreams
-                | Reason::DiskFilledByOtherFiles,
-            ) => "new messages will be refused when the space runs out",
+            Some(Reason::StoreNearlyFull | Reason::DiskFilledByStreams | Reason::DiskFilledByOtherFiles) => {
+                "when the space runs out, applications can neither publish nor consume there"
+            }
+            Some(Reason::AccountNearlyFull) => "new messages will be refused when the space runs out",
             Some(Reason::DeclaredConsumerMissing | Reason::ConsumerMissing | Reason::ConsumerUnavailable) => {
                 "new messages are not delivered"
             }
@@ -241,9 +242,17 @@ impl StreamProblem {
                 "raise {} in the spec",
                 facts.spec_key.as_deref().unwrap_or("the limit")
             )),
-            Reason::StoreFull | Reason::StoreNearlyFull if facts.spec_key.is_some() => apply_after(
-                "in the spec, raise jetstream.max_file_store or max_memory_store, or lower the limits of these streams",
-            ),
+            Reason::StoreFull | Reason::StoreNearlyFull => match &facts.spec_key {
+                Some(key) => {
+                    let limit = facts.limit.as_deref().unwrap_or("max_file_store");
+                    apply_after(&format!("if the machines have room, raise jetstream.{limit} in the spec"))
+                        .followed_by(&format!(
+                            "; to delete the oldest messages instead, lower max_bytes under {key}, and add \
+                             --accept-data-loss"
+                        ))
+                }
+                None => manual(reason.remedy()),
+            },
 
             Reason::OriginMissing if facts.spec_key.is_some() && facts.fixed => {
                 apply_after("declare the origin").followed_by(

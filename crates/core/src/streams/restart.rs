@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    InventoryConsumer, InventoryReplica, InventoryStream, ReplicaState, ReplicationState, StreamInventory,
+    InventoryConsumer, InventoryReplica, InventoryStream, NodeStoreUsage, ReplicaState, ReplicationState,
+    StreamInventory,
 };
 
 /// Number of consecutive inventories for which a running server that could not be read is waited for. It may host a
@@ -95,6 +96,18 @@ impl InventoryStream {
     #[must_use]
     pub fn has_memory_state_on(&self, node: &str) -> bool {
         self.must_move_before_restart_of(node) || self.memory_consumers_on(node).next().is_some()
+    }
+}
+
+impl StreamInventory {
+    /// Returns the nodes on which the store that holds a replica of `stream` is full.
+    #[must_use]
+    pub fn full_replicas_of(&self, stream: &InventoryStream) -> Vec<&str> {
+        let is_full = |store: &&NodeStoreUsage| {
+            let usage = if stream.uses_memory_storage() { store.memory } else { store.file };
+            usage.is_full() && stream.replication.replica_on(&store.node_id).is_some()
+        };
+        self.stores.iter().filter(is_full).map(|store| store.node_id.as_str()).collect()
     }
 }
 

@@ -12,6 +12,7 @@
 mod capacity;
 mod config;
 mod drift;
+mod full_store;
 mod losses;
 mod operation;
 mod plan;
@@ -76,6 +77,8 @@ struct StreamReading {
 pub struct DeclaredStreams {
     /// A client that reaches every account.
     pub nats: NatsClient,
+    /// A client of the system account, if there is one. Without it, a stream on a full store cannot be trimmed.
+    pub system: Option<NatsClient>,
     /// The limits of the servers, on which some defaults depend.
     pub limits: JetStreamServerLimits,
     /// Reads the room and the tags of the nodes, and the replicas that the mover changes.
@@ -120,6 +123,7 @@ impl DeclaredStreams {
         let mut rehearsal = Some(rehearsal);
         let mut mover =
             ReplicaMover::new(self.nats.clone(), Arc::clone(&self.observer), ReplicaMoverOptions::default());
+        let mut accepted = request.accepted.clone();
         let mut failures = Vec::new();
         let mut fewest_changes = usize::MAX;
         let mut last_round = MAX_ROUNDS;
@@ -144,7 +148,7 @@ impl DeclaredStreams {
                 require_available(&plan.unavailable)?;
                 return Ok(Vec::new());
             }
-            if !request.accepted.covers_losses_of(&effects) {
+            if !accepted.covers_losses_of(&effects) {
                 let message = format!(
                     "the change would now have effects that the plan did not show: {}",
                     effects.render()
@@ -161,6 +165,10 @@ impl DeclaredStreams {
                 }
                 break;
             }
+
+            self.run_trims(&plan).await;
+            // The other changes of those streams could not be examined, so the operator has not accepted their losses.
+            accepted.effects.retain(|effect| !plan.trims.contains_key(&effect.stream));
 
             failures = self.run(&plan, &existing, is_cancelled).await;
             if is_cancelled() {
@@ -236,8 +244,13 @@ impl DeclaredStreams {
         request: &PlanDeclarations,
         rehearsal: Option<impl Future<Output = Result<(S, RehearsalClients), Fault>>>,
     ) -> Result<(DeclarationSteps, ExistingStreams), Fault> {
-        let StreamReading { existing, unavailable } = self.read_declared(request).await?;
+        let reading = self.read_declared(request).await?;
+        let trims = self.find_trims(request, &reading).await;
+        let StreamReading { existing, mut unavailable } = reading;
+        unavailable.extend(trims.keys().cloned());
+
         let mut plan = plan::plan(request, &existing, unavailable, self.limits);
+        plan.add_trims(trims);
         if plan.steps.is_empty() {
             return Ok((plan, existing));
         }

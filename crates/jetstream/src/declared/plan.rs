@@ -18,6 +18,7 @@ use forest_core::streams::declared::{
 use forest_core::streams::{DataEffectKind, PlannedDataEffect, RESTORING_KEY, format_count};
 
 use super::config::{Defaults, capped, consumer_values};
+use super::full_store::Trim;
 use crate::stream_fields::{REPLICAS_FIELD, stream_values, without_start};
 
 /// A stream as its leader reports it.
@@ -105,6 +106,8 @@ pub(super) struct DeclarationSteps {
     pub(super) warnings: BTreeSet<String>,
     /// The qualified names of the streams that are left out, because they do not respond.
     pub(super) unavailable: BTreeSet<String>,
+    /// The updates that free a full store, by the qualified names of their streams.
+    pub(super) trims: BTreeMap<String, Trim>,
     /// The losses, except for the risks of the steps, which need requests to the servers.
     pub(super) effects: Vec<PlannedDataEffect>,
 }

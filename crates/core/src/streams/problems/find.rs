@@ -278,6 +278,7 @@ fn store_problem(inventory: &StreamInventory, store: &NodeStoreUsage) -> Option<
     let reason = if usage.is_full() { Reason::StoreFull } else { Reason::StoreNearlyFull };
     Some(ProblemSighting {
         names: streams.iter().take(MAX_STREAMS_PER_STORE).map(|stream| stream.name.clone()).collect(),
+        facts: RemedyFacts { limit: Some(format!("max_{storage}_store")), ..RemedyFacts::default() },
         ..ProblemSighting::new(reason, store.node_id.clone(), vec![store.node_id.clone()])
     })
 }

@@ -196,6 +196,9 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
         error.next = None;
     }
     report.checks[HealthCheckName::EngineProcess].observed_value = Value::Null;
+    if let Some(usage) = &mut report.jetstream {
+        usage.largest_streams.clear();
+    }
     let stream_health = report.jetstream.iter_mut().filter_map(|usage| usage.stream_health.as_mut());
     for problem in stream_health.flat_map(|health| &mut health.problems) {
         problem.withhold_names();

@@ -170,6 +170,7 @@ impl EngineProbeResult {
             started_alone: self.started_alone,
             stream_health,
             low_disk: None,
+            largest_streams: Vec::new(),
         })
     }
 

@@ -48,6 +48,8 @@ pub struct HealthCheckInputs<'a> {
     pub disk_warning: Option<&'a Fault>,
     /// The store's file system if it is low on space. It affects no check.
     pub low_disk: Option<forest_core::health::LowDiskReport>,
+    /// The streams that take the most space, while the store's disk is low on it.
+    pub largest_streams: &'a [String],
     /// Latest probe result. Its engine data always refers to the running process.
     pub probe: Option<&'a NodeHealthProbeResult>,
     /// The current time.

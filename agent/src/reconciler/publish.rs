@@ -257,7 +257,9 @@ fn jetstream_usage(inputs: &HealthCheckInputs<'_>) -> Option<Arc<JetStreamUsageR
         Arc::make_mut(&mut usage).sync = Some(JetStreamSyncPolicy::Interval(interval).to_string());
     }
     if inputs.low_disk.is_some() {
-        Arc::make_mut(&mut usage).low_disk = inputs.low_disk;
+        let usage = Arc::make_mut(&mut usage);
+        usage.low_disk = inputs.low_disk;
+        usage.largest_streams = inputs.largest_streams.to_vec();
     }
     Some(usage)
 }

@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -22,8 +22,8 @@ use crate::reconciler::disk_space::DiskSpace;
 use crate::reconciler::log_errors::{StoreErrorHintTracker, StoreWriteErrorHint};
 use crate::reconciler::store_probe::{is_disk_unwritable, server_reports_write_error};
 use crate::reconciler::watchdog::{FreeDiskSpaceLevel, ServerHangWatchdog};
-use crate::servers::engine::Engine;
 use crate::servers::engine::nats_server::NatsServerEngine;
+use crate::servers::engine::{Engine, store};
 
 /// Percentage of its file system above which a store is reported as low on space. That stops no server.
 const LOW_DISK_PERCENT: u128 = 90;
@@ -31,6 +31,10 @@ const LOW_DISK_PERCENT: u128 = 90;
 const AMPLE_FREE_BYTES: u64 = 20_000_000_000;
 /// Free bytes below which even an idle node checks its disks every second.
 const AMPLE_SPACE_THRESHOLD: u64 = 2 << 30;
+/// Minimum time between two measurements of the streams on a disk that is short of space. Each lists all of their blocks.
+const STREAM_SIZE_INTERVAL: Duration = Duration::from_secs(30);
+/// Number of the largest streams that are named.
+const MAX_NAMED_STREAMS: usize = 3;
 
 /// Owner of the hang watchdogs and of the disk check that they depend on.
 pub(super) struct RunningServerMonitor {
@@ -46,7 +50,7 @@ pub(super) struct RunningServerMonitor {
     last_disk_check: DiskCheckResult,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 struct DiskCheckResult {
     store_disk: Option<DiskSpace>,
     engine: FreeDiskSpaceLevel,
@@ -57,6 +61,8 @@ struct DiskCheckResult {
     /// Whether both disks are unlikely to fill up between two checks of an idle node.
     has_ample_space: bool,
     low_disk: Option<LowDiskReport>,
+    /// The largest streams and the time of their measurement, while the store's disk is short of space.
+    largest_streams: Option<(Vec<String>, Instant)>,
     /// Device and inode of the store directory.
     store_inode: Option<(u64, u64)>,
 }
@@ -99,6 +105,20 @@ impl RunningServerMonitor {
         self.last_disk_check.low_disk
     }
 
+    /// Returns the streams that take the most space, if the store's disk is short of it.
+    pub(super) fn largest_streams(&self) -> &[String] {
+        self.last_disk_check.largest_streams.as_ref().map_or(&[], |(names, _)| names)
+    }
+
+    /// Appends those streams to the message of `fault`. Its public message stays as it is.
+    pub(super) fn name_largest_streams(&self, mut fault: Fault) -> Fault {
+        if !self.largest_streams().is_empty() {
+            fault.message =
+                format!("{}; largest streams: {}", fault.message, self.largest_streams().join(", "));
+        }
+        fault
+    }
+
     /// Starts a disk check in the background. Returns `false` if the previous one is still running.
     pub(super) fn start_disk_check(&mut self) -> bool {
         if self.disk_check.is_some() {
@@ -109,14 +129,15 @@ impl RunningServerMonitor {
         let now = Instant::now();
         let engine_hint = self.engine_hints.next_hint(now);
         let witness_hint = self.witness_hints.next_hint(now);
-        let previous = self.last_disk_check;
+        let previous = self.last_disk_check.clone();
         let client_address = self.client_address;
 
         self.disk_check = Some(tokio::spawn(async move {
             let check_settings = Arc::clone(&settings);
-            let current = spawn_blocking(move || check_disks(&check_settings, previous.low_disk))
+            let last_check = previous.clone();
+            let current = spawn_blocking(move || check_disks(&check_settings, last_check))
                 .await
-                .unwrap_or(previous);
+                .unwrap_or_else(|_| previous.clone());
 
             let mut confirmed = ConfirmedStoreErrors::default();
             // A line is read a moment after it was written, so the previous check counts too.
@@ -142,10 +163,11 @@ impl RunningServerMonitor {
     /// Waits for the disk check and records its result. Returns `None` if no check is running. Cancel safe.
     pub(super) async fn finish_disk_check(&mut self) -> Option<StoreDirectory> {
         let store_inode = self.last_disk_check.store_inode;
-        let fallback = (self.last_disk_check, ConfirmedStoreErrors::default());
-        let (result, confirmed) = self.disk_check.as_mut()?.await.unwrap_or(fallback);
+        let finished = self.disk_check.as_mut()?.await;
+        let (result, confirmed) =
+            finished.unwrap_or_else(|_| (self.last_disk_check.clone(), ConfirmedStoreErrors::default()));
         self.disk_check = None;
-        self.last_disk_check = result;
+        self.last_disk_check = result.clone();
 
         let now = Instant::now();
         if result.log_and_store_full
@@ -230,11 +252,23 @@ impl RunningServerMonitor {
 }
 
 /// Measures the disks of the engine's store and of the state directory, which holds the logs and the witness's store.
-fn check_disks(settings: &AgentSettings, was_low: Option<LowDiskReport>) -> DiskCheckResult {
+fn check_disks(settings: &AgentSettings, previous: DiskCheckResult) -> DiskCheckResult {
     let store = &settings.engine.data_dir;
     let state = &settings.state_dir;
     let disks = [DiskSpace::measure(store), DiskSpace::measure(state)];
     let [engine, witness] = disks.map(|disk| disk.map(DiskSpace::level_for_writes).unwrap_or_default());
+
+    let low_disk = low_disk(store, previous.low_disk);
+    let is_short =
+        low_disk.is_some() || disks[0].is_some_and(|disk| disk.free_bytes < disk.ample_threshold());
+    let largest_streams = match previous.largest_streams {
+        _ if !is_short => None,
+        Some((names, measured_at)) if measured_at.elapsed() < STREAM_SIZE_INTERVAL => {
+            Some((names, measured_at))
+        }
+        _ => Some((store::largest_streams(store, MAX_NAMED_STREAMS).unwrap_or_default(), Instant::now())),
+    };
+
     DiskCheckResult {
         store_disk: disks[0],
         engine,
@@ -243,7 +277,8 @@ fn check_disks(settings: &AgentSettings, was_low: Option<LowDiskReport>) -> Disk
             .iter()
             .all(|disk| disk.is_some_and(|disk| disk.free_bytes >= AMPLE_SPACE_THRESHOLD)),
         log_and_store_full: has_no_free_blocks(store) && has_no_free_blocks(state),
-        low_disk: low_disk(store, was_low),
+        low_disk,
+        largest_streams,
         store_inode: device_and_inode(store),
     }
 }

@@ -442,7 +442,7 @@ impl Reconciler {
 
     /// Stops the engine if its disk has become full, or lets the engine step start it again.
     fn enforce_disk_guard(&mut self) {
-        let fault = self.disk_guard.fault();
+        let fault = self.disk_guard.fault().map(|fault| self.monitor.name_largest_streams(fault));
         if fault == self.observed.full_disk {
             return;
         }
@@ -577,7 +577,7 @@ impl Reconciler {
 
     fn publish(&mut self) {
         let log_error = self.monitor.engine_error();
-        let disk_warning = self.disk_guard.warning();
+        let disk_warning = self.disk_guard.warning().map(|fault| self.monitor.name_largest_streams(fault));
         let engine = self.status.engine.borrow().clone();
         let witness = self.status.witness.borrow().clone();
         let inputs = HealthCheckInputs {
@@ -590,6 +590,7 @@ impl Reconciler {
             log_error: log_error.as_ref(),
             disk_warning: disk_warning.as_ref(),
             low_disk: self.monitor.low_disk(),
+            largest_streams: self.monitor.largest_streams(),
             probe: self.last_probe.as_ref(),
             now: Instant::now(),
         };
@@ -644,6 +645,7 @@ impl Reconciler {
                 log_error: None,
                 disk_warning: None,
                 low_disk: self.monitor.low_disk(),
+                largest_streams: self.monitor.largest_streams(),
                 probe: self.last_probe.as_ref(),
                 now: Instant::now(),
             };

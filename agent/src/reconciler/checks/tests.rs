@@ -86,6 +86,7 @@ impl HealthCheckFixture {
             log_error: None,
             disk_warning: None,
             low_disk: None,
+            largest_streams: &[],
             probe: self.probe.as_ref(),
             now: self.now,
         })

@@ -8,12 +8,14 @@ pub mod meta_log;
 pub mod options;
 pub mod options_file;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_core::nats::account::qualify;
 use forest_host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 
 /// Subdirectory that a nats-server creates in its `store_dir`.
@@ -135,6 +137,28 @@ pub fn file_system_size(dir: &Path) -> Result<u64, Fault> {
         Fault::new(Reason::DataDir, format!("failed to measure the file system of {}: {err}", dir.display()))
     })?;
     Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
+}
+
+/// Returns the qualified names of up to `count` streams that take the most space in the store in `dir`, the largest first.
+/// It reads only the sizes of files, so it works while the server is stopped.
+///
+/// # Errors
+/// Fails with `data_dir` if the store cannot be read.
+pub fn largest_streams(dir: &Path, count: usize) -> Result<Vec<String>, Fault> {
+    let mut budget = ListingBudget::default();
+    let mut sizes = Vec::new();
+    for (account, streams) in list_streams(dir, &mut budget)? {
+        for stream in streams {
+            let path = format!("{STORE_SUBDIR}/{account}/streams/{stream}/msgs");
+            let Some(blocks) = open_subdir(dir, &path)? else { continue };
+            let names = blocks.list_within(&mut budget).map_err(|err| unreadable_fault(dir, &err))?;
+            let bytes: u64 = names.iter().filter_map(|name| blocks.size_of(name).ok()).sum();
+            sizes.push((Reverse(bytes), qualify(&account, &stream)));
+        }
+    }
+
+    sizes.sort();
+    Ok(sizes.into_iter().take(count).map(|(_, name)| name).collect())
 }
 
 /// Returns whether the directory `subdir` of a Raft group contains a non-empty log block or snapshot.

@@ -17,21 +17,21 @@ impl StreamProblem {
     pub fn of_low_disks<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Option<Self> {
         let low = reports.into_iter().filter_map(|report| {
             let usage = report.jetstream.as_ref()?;
-            Some((report.node_id.to_string(), usage.storage_bytes, usage.low_disk?))
+            Some((report.node_id.to_string(), usage, usage.low_disk?))
         });
         let low: Vec<_> = low.collect();
-        let (_, stream_bytes, disk) = low.first()?;
+        let (_, usage, disk) = low.first()?;
 
-        let reason = if *stream_bytes > disk.used_bytes / 2 {
-            Reason::DiskFilledByStreams
+        let (reason, names) = if usage.storage_bytes > disk.used_bytes / 2 {
+            (Reason::DiskFilledByStreams, usage.largest_streams.clone())
         } else {
-            Reason::DiskFilledByOtherFiles
+            (Reason::DiskFilledByOtherFiles, Vec::new())
         };
         Some(Self {
             reason: reason.into(),
             status: HealthStatus::Warn,
             count: low.len() as u64,
-            names: Vec::new(),
+            names,
             nodes: low.iter().map(|(node, ..)| node.clone()).collect(),
             detail: None,
             since: low.iter().map(|(.., disk)| disk.since).min(),
@@ -53,7 +53,7 @@ impl StreamProblem {
         }
 
         let list = names.join(", ");
-        if noun == "store" {
+        if matches!(noun, "store" | "disk") {
             return format!("{summary}; largest streams: {list}");
         }
         match self.count.saturating_sub(names.len() as u64) {
@@ -75,7 +75,7 @@ impl StreamProblem {
     /// the problem of a consumer that does not read it.
     #[must_use]
     pub fn afflicts(&self, object: &str) -> bool {
-        let is_of_space = matches!(self.noun_and_predicate().0, "store" | "account");
+        let is_of_space = matches!(self.noun_and_predicate().0, "store" | "disk" | "account");
         if self.is_notice() || is_of_space {
             return false;
         }

@@ -38,6 +38,9 @@ pub struct JetStreamUsageReport {
     pub stream_health: Option<StreamHealthReport>,
     /// The file system of the store if it is more than 90 % full with less than 20 GB free, and otherwise `null`.
     pub low_disk: Option<LowDiskReport>,
+    /// The streams that take the most space on a disk that is low on it. The list is empty for untrusted callers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub largest_streams: Vec<String>,
 }
 
 /// A file system that is low on space.

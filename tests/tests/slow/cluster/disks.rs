@@ -118,6 +118,7 @@ fn advised_command_starts_the_servers_on_a_full_disk_so_that_a_stream_can_be_pur
     let reasons: Vec<_> = findings.iter().map(|finding| finding["reason"].as_str().unwrap()).collect();
     assert_eq!((code, reasons), (Some(4), vec!["disk_full"; 3]), "{doctor:#}");
     for finding in findings {
+        assert!(finding["message"].as_str().unwrap().contains("largest streams: bulk"), "{finding:#}");
         let command = finding["next"].as_str().unwrap().split('`').nth(1).unwrap();
         let arguments: Vec<_> = command.split(' ').skip(1).collect();
         let output = cli.raw_command(&arguments).output().unwrap();

@@ -153,10 +153,11 @@ impl ReplicaCatchUpTracker {
     pub fn observe(&mut self, inventory: &StreamInventory) -> Vec<String> {
         let mut pending = Vec::new();
         for stream in &inventory.streams {
-            pending.extend(self.observe_group(&stream.name, &stream.replication));
+            let full_nodes = inventory.full_replicas_of(stream);
+            pending.extend(self.observe_group(&stream.name, &stream.replication, stream, &full_nodes));
             for consumer in &stream.consumers {
                 let name = format!("{} > {}", stream.name, consumer.name);
-                pending.extend(self.observe_group(&name, &consumer.replication));
+                pending.extend(self.observe_group(&name, &consumer.replication, stream, &full_nodes));
             }
         }
         let is_doubtful = inventory.unread_nodes.iter().any(|unread| unread.may_be_running);
@@ -192,7 +193,41 @@ impl ReplicaCatchUpTracker {
         }
     }
 
-    fn observe_group(&mut self, name: &str, group: &ReplicationState) -> Vec<String> {
+    /// Returns whether `replica` of `group` may be unable to catch up until the stores on `full_nodes` have room, and going on
+    /// without it loses nothing of `stream`. A server with a full store neither catches up nor stands for an election, and
+    /// the change in progress may be the one that raises its limit.
+    fn is_held_up_by_full_store(
+        &self,
+        group: &ReplicationState,
+        replica: &InventoryReplica,
+        stream: &InventoryStream,
+        full_nodes: &[&str],
+    ) -> bool {
+        let node = replica.node_id.as_str();
+        let is_full_and_keeps_its_files =
+            replica.is_running() && full_nodes.contains(&node) && !stream.has_memory_state();
+        match self.scope {
+            _ if is_full_and_keeps_its_files => true,
+            CatchUpScope::OnNodes(_) => {
+                let contents = stream.replication.replica_on(node).and_then(|own| own.contents);
+                let has_kept_messages =
+                    !stream.uses_memory_storage() || contents.is_some_and(|contents| contents.last_seq > 0);
+                replica.is_running()
+                    && has_kept_messages
+                    && group.leader.is_none()
+                    && full_nodes.iter().any(|full| *full != node)
+            }
+            CatchUpScope::PeersOf(_) => false,
+        }
+    }
+
+    fn observe_group(
+        &mut self,
+        name: &str,
+        group: &ReplicationState,
+        stream: &InventoryStream,
+        full_nodes: &[&str],
+    ) -> Vec<String> {
         let highest = group.highest_sequence();
         // Without a leader, the most advanced replica may be missing from the inventory.
         let previous = if group.leader.is_some() {
@@ -207,7 +242,10 @@ impl ReplicaCatchUpTracker {
             if !replica.is_running() {
                 self.caught_up.remove(&key);
             }
-            if !self.is_awaited(group, replica) || self.caught_up.contains(&key) {
+            if !self.is_awaited(group, replica)
+                || self.caught_up.contains(&key)
+                || self.is_held_up_by_full_store(group, replica, stream, full_nodes)
+            {
                 continue;
             }
 
@@ -248,7 +286,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::streams::{AssignedStreams, StreamServerResponses, UnreadNode};
+    use crate::streams::{AssignedStreams, StoreUsage, StreamServerResponses, UnreadNode};
 
     /// Builds an inventory from each server's report of one stream. A server without a report does not run it.
     fn inventory(reports: &[(&str, Option<Value>)], dead: &[&str]) -> StreamInventory {
@@ -323,6 +361,33 @@ mod tests {
         let mut peers = ReplicaCatchUpTracker::new(CatchUpScope::PeersOf("n1".to_owned()));
         assert_eq!(peers.observe(&inventory), [""; 0]);
         assert_eq!(peers.observe(&at_sequences([400, 400, 9])), ["ORDERS on n3 (at sequence 9 of 400)"]);
+    }
+
+    #[test]
+    fn only_replicas_that_a_full_store_holds_up_are_not_awaited() {
+        let with_full_third_node = |storage: &str, leader: &str, sequences: [u64; 3]| {
+            let reports = [0, 1, 2].map(|index| {
+                let mut stream = replicated(sequences[index]);
+                stream["config"]["storage"] = storage.into();
+                stream["cluster"]["leader"] = leader.into();
+                (["n1", "n2", "n3"][index], Some(stream))
+            });
+            let mut inventory = inventory(&reports, &[]);
+            let full = StoreUsage { used_bytes: 9, limit_bytes: 9 };
+            inventory.stores =
+                vec![NodeStoreUsage { node_id: "n3".to_owned(), file: full, memory: full, tags: Vec::new() }];
+            inventory
+        };
+        let peers = || ReplicaCatchUpTracker::new(CatchUpScope::PeersOf("n1".to_owned()));
+
+        let lagging = peers().observe(&with_full_third_node("file", "n1", [400, 7, 9]));
+        assert_eq!(lagging, ["ORDERS on n2 (at sequence 7 of 400)"]);
+        assert_eq!(peers().observe(&with_full_third_node("memory", "n1", [400, 400, 9])).len(), 1);
+
+        assert_eq!(tracker_for("n3").observe(&with_full_third_node("file", "n1", [400, 400, 9])), [""; 0]);
+        assert_eq!(tracker_for("n2").observe(&with_full_third_node("file", "", [400, 399, 400])), [""; 0]);
+        assert_eq!(tracker_for("n2").observe(&with_full_third_node("memory", "", [400, 0, 400])).len(), 1);
+        assert_eq!(tracker_for("n2").observe(&with_full_third_node("file", "n1", [400, 399, 400])).len(), 1);
     }
 
     #[test]

@@ -119,3 +119,23 @@ pub(crate) fn assert_none_lost(client: &BlockingJetStreamTestClient, acknowledge
     let lost: Vec<_> = acknowledged.iter().filter(|number| !stored.contains(number)).collect();
     assert_eq!(lost, [&0; 0], "acknowledged messages are missing from the stream");
 }
+
+/// Size in bytes of the messages with which a test fills a store.
+pub(crate) const LARGE_MESSAGE_BYTES: usize = 100_000;
+
+/// Publishes large messages to `subject` until several in a row are refused, which an election alone does not explain.
+pub(crate) fn publish_until_refused(client: &BlockingJetStreamTestClient, subject: &'static str) {
+    const REFUSALS: usize = 10;
+
+    let mut refusals = 0;
+    wait_until("the messages are refused", || {
+        client.run(async |js| {
+            let publish = async || js.publish(subject, vec![b'x'; LARGE_MESSAGE_BYTES].into()).await?.await;
+            while publish().await.is_ok() {
+                refusals = 0;
+            }
+        });
+        refusals += 1;
+        (refusals >= REFUSALS).then_some(())
+    });
+}

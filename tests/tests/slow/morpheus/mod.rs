@@ -11,6 +11,7 @@ mod diagnosis;
 mod evacuation;
 mod every_object;
 mod external_clients;
+mod full_store;
 mod interest;
 mod logins;
 mod operator;

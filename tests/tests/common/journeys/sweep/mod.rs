@@ -64,6 +64,17 @@ journey_test!(Slow, shrink_stops_waiting_for_a_missing_share, {
     setups::local(&|forest| sweep(forest, round, Duration::ZERO));
 });
 
+journey_test!(Slow, full_store_is_cured_although_a_node_is_lost, {
+    let round = Round {
+        step: &STEPS[15],
+        fault: FaultKind::LostNode,
+        moment: FaultMoment::After(Duration::ZERO),
+        ..Round::draw(0)
+    };
+
+    setups::local(&|forest| sweep(forest, round, Duration::ZERO));
+});
+
 /// When the fault of a round strikes.
 #[derive(Clone, Copy)]
 enum FaultMoment {

@@ -8,6 +8,7 @@ use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
 use super::fault::{FaultKind, InjectedFault};
+use super::steps::raise_store_limit;
 use super::{check_result, log};
 use crate::journeys::agreement::{Journey, MAX_REMEDIES, doctor_findings, names, remedy_line};
 use crate::journeys::forest::JourneyForest;
@@ -58,10 +59,11 @@ fn assert_outages_are_reported(journey: &mut Journey, client: &BlockingJetStream
     };
     let agree = |(failures, findings): &(Vec<ProbeFailure>, Vec<Value>)| {
         failures.iter().all(|failure| {
-            // Without a quorum, no server can list the streams.
-            findings
-                .iter()
-                .any(|finding| names(finding, &failure.object) || finding["reason"] == "quorum_lost")
+            // Without a quorum, no server can list the streams. A full store affects all of its streams.
+            findings.iter().any(|finding| {
+                names(finding, &failure.object)
+                    || matches!(finding["reason"].as_str(), Some("quorum_lost" | "store_full"))
+            })
         })
     };
     wait_for_value("doctor names each stream for which the probe fails", observe, agree);
@@ -82,7 +84,11 @@ fn follow_remedies(forest: &JourneyForest, fault: InjectedFault) -> Vec<Value> {
         commands += 1;
         // A local forest needs no machines, so the only value to supply is the file with the spec.
         if let Some(file) = finding["command"]["placeholder"].as_str() {
-            fs::write(forest.home().join(file), forest.run_ok("export grove").to_string()).unwrap();
+            let mut spec = forest.run_ok("export grove");
+            if finding["reason"] == "store_full" {
+                raise_store_limit(&mut spec);
+            }
+            fs::write(forest.home().join(file), spec.to_string()).unwrap();
         }
         let line = remedy_line(&finding).unwrap();
         log(&format!("morpheus {line}"));

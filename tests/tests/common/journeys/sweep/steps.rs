@@ -7,7 +7,9 @@ use std::time::Duration;
 use forest_core::keys::OperatorKey;
 use forest_tests::application_probe::BUCKET_STREAM;
 use forest_tests::executables;
+use serde_json::{Value, json};
 
+use crate::common::streams::publish_until_refused;
 use crate::journeys::forest::JourneyForest;
 
 /// Prepares a command and returns its arguments. It is given a random node, and the round's seed for unique names.
@@ -34,7 +36,7 @@ impl SweepStep {
     }
 }
 
-pub(super) static STEPS: [SweepStep; 15] = [
+pub(super) static STEPS: [SweepStep; 16] = [
     SweepStep::new(3, 2, |_, _, seed| format!("user add grove shop-{seed} --publish orders.>")),
     SweepStep::new(2, 8, |_, _, _| "grow grove --nodes 1".to_owned()).with_two_nodes(),
     SweepStep::new(3, 6, |_, _, _| "grow grove --nodes 1".to_owned()),
@@ -51,6 +53,7 @@ pub(super) static STEPS: [SweepStep; 15] = [
     SweepStep::new(3, 3, |_, _, _| "stream verify grove --repair".to_owned()),
     SweepStep::new(3, 2, |_, _, _| "backup create grove".to_owned()),
     SweepStep::new(3, 5, |forest, _, _| restore_the_bucket(forest)),
+    SweepStep::new(4, 20, |forest, _, _| raise_the_limit_of_a_full_store(forest)),
 ];
 
 fn upgrade_the_engine(forest: &JourneyForest, seed: u64) -> String {
@@ -66,6 +69,27 @@ fn apply_an_option_that_needs_a_restart(forest: &JourneyForest, seed: u64) -> St
     spec["server"]["max_subscriptions"] = (10_000 + seed % 10_000).into();
     fs::write(forest.home().join("changed.yaml"), spec.to_string()).unwrap();
     "apply -f changed.yaml".to_owned()
+}
+
+fn raise_the_limit_of_a_full_store(forest: &JourneyForest) -> String {
+    let mut spec = forest.run_ok("export grove");
+    if spec["streams"]["FILLER"].is_object() {
+        forest.connect().request("STREAM.PURGE.FILLER", &Value::Null);
+    }
+    spec["streams"]["FILLER"] = json!({"subjects": ["filler"]});
+    spec["jetstream"]["max_file_store"] = "64MiB".into();
+    fs::write(forest.home().join("changed.yaml"), spec.to_string()).unwrap();
+    forest.run_ok("apply -f changed.yaml --timeout 5m");
+    publish_until_refused(&forest.connect(), "filler");
+
+    raise_store_limit(&mut spec);
+    fs::write(forest.home().join("changed.yaml"), spec.to_string()).unwrap();
+    "apply -f changed.yaml".to_owned()
+}
+
+/// Edits `spec` as an operator would whose store is full.
+pub(super) fn raise_store_limit(spec: &mut Value) {
+    spec["jetstream"]["max_file_store"] = "1GiB".into();
 }
 
 fn switch_the_root_ca(forest: &JourneyForest) -> String {

@@ -1,0 +1,128 @@
+//! Stores, accounts, buckets and servers that reach a limit. Each case follows only the advice that `doctor` prints.
+
+use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
+use forest_tests::wait::wait_until;
+
+use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::streams::{LARGE_MESSAGE_BYTES, publish_until_refused};
+
+/// Returns a spec with four nodes, so that each stream lacks a replica on one of them.
+fn spec(store_limit: &str, order_limits: &str) -> String {
+    format!(
+        "name: grove\nnodes: 4\njetstream: {{ max_file_store: {store_limit} }}\nstreams:\n  \
+         ORDERS: {{ subjects: ['orders.>'], {order_limits} discard: new, consumers: {{ billing: {{}} }} }}\n  \
+         OTHER: {{ subjects: ['other.>'] }}\n"
+    )
+}
+
+fn connect(cli: &LocalForestCliFixture) -> BlockingJetStreamTestClient {
+    BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222))
+}
+
+fn advice_for(cli: &LocalForestCliFixture, reason: &str) -> String {
+    cli.wait_for_finding(reason)["next"].as_str().unwrap().to_owned()
+}
+
+/// A replica that has not stored the last message yet can be elected once more, and steps down at the next.
+fn fill_until_leaderless(cli: &LocalForestCliFixture) {
+    wait_until("ORDERS has no leader and only full replicas", || {
+        publish_until_refused(&connect(cli), "orders.new");
+        let orders = &cli.run(&["stream", "list", "grove"]).1["streams"][0];
+        let full_nodes = cli.wait_for_finding("store_full")["nodes"].as_array().unwrap().len();
+        (orders["replication"]["availability"] == "leaderless" && full_nodes == 3).then_some(())
+    });
+}
+
+fn assert_work_flows(cli: &LocalForestCliFixture) {
+    cli.wait_until_doctor_is_clean();
+    let client = connect(cli);
+    client.publish_numbered("other.new", 3);
+    client.publish_numbered("orders.new", 3);
+    client.fetch_one("ORDERS", "billing");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn full_store_is_freed_by_a_higher_limit_or_by_a_lower_max_bytes() {
+    let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", &spec("16MiB", ""), &[]);
+    let engines = cli.engine_pids();
+
+    connect(&cli).run(async |js| {
+        for _ in 0..(15 << 20) / LARGE_MESSAGE_BYTES {
+            publish_with_retry(&js, "orders.new", &"x".repeat(LARGE_MESSAGE_BYTES)).await;
+        }
+    });
+    assert!(cli.wait_for_finding("store_nearly_full")["message"].as_str().unwrap().contains("ORDERS"));
+
+    fill_until_leaderless(&cli);
+    let advice = advice_for(&cli, "store_full");
+    assert!(advice.starts_with("if the machines have room, raise jetstream.max_file_store"), "{advice}");
+    cli.apply_expecting("applied", &spec("32MiB", ""), &[]);
+    assert_work_flows(&cli);
+
+    fill_until_leaderless(&cli);
+    let advice = advice_for(&cli, "store_full");
+    assert!(advice.contains("lower max_bytes under streams.ORDERS, and add --accept-data-loss"), "{advice}");
+    let trimmed = spec("32MiB", "max_bytes: 8MiB,");
+    let refusal = cli.apply_error(&trimmed, &[]);
+    assert_eq!(refusal["reason"], "data_at_risk", "{refusal:#}");
+    assert!(refusal["message"].as_str().unwrap().contains("an unknown number"), "{refusal:#}");
+    cli.apply_expecting("applied", &trimmed, &["--accept-data-loss"]);
+
+    // The stream is at its own limit now, which affects no other.
+    connect(&cli).publish_numbered("other.new", 3);
+    cli.apply_expecting("applied", &spec("32MiB", "max_bytes: 16MiB,"), &[]);
+    assert_work_flows(&cli);
+    cli.assert_engines_not_restarted(&engines);
+    cli.run_ok(&["stream", "verify", "grove"]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn full_account_bucket_and_server_accept_work_again_after_the_advised_change() {
+    let cli = LocalForestCliFixture::new();
+    let spec = |account: &str, bucket: &str, connections: usize| {
+        format!(
+            "name: grove\nnodes: 3\nserver: {{ max_connections: {connections} }}\nlimits: {{ max_file: {account} }}\n\
+             streams: {{ ORDERS: {{ subjects: ['orders.>'], consumers: {{ billing: {{}} }} }}, OTHER: {{ subjects: ['other.>'] }} }}\n\
+             kv: {{ sessions: {{ max_bytes: {bucket} }} }}\n"
+        )
+    };
+    let assert_advice = |reason: &str, expected: &str| {
+        let advice = advice_for(&cli, reason);
+        assert!(advice.starts_with(expected), "{advice}");
+    };
+    cli.apply_expecting("applied", &spec("24MiB", "1MiB", 100), &[]);
+
+    let put = |key: usize| {
+        let value = "x".repeat(LARGE_MESSAGE_BYTES);
+        connect(&cli).run(async |js| {
+            js.publish(format!("$KV.sessions.{key}"), value.into()).await.unwrap().await.is_ok()
+        })
+    };
+    let refused_key = (0..100).find(|key| !put(*key)).unwrap();
+    assert_advice("stream_full", "raise max_bytes under kv.sessions");
+    cli.apply_expecting("applied", &spec("24MiB", "4MiB", 100), &[]);
+    assert!(put(refused_key));
+
+    publish_until_refused(&connect(&cli), "orders.new");
+    assert_advice("account_full", "raise limits.max_file");
+    cli.apply_expecting("applied", &spec("96MiB", "4MiB", 100), &[]);
+    assert_work_flows(&cli);
+
+    let address = cli.addresses("grove", 4222)[0];
+    // The connections last as long as the runtime of this client.
+    let holder = connect(&cli);
+    let _connections = holder.run(async |_| {
+        let mut connections = Vec::new();
+        while let Ok(connection) = async_nats::connect(address.to_string()).await {
+            connections.push(connection);
+        }
+        connections
+    });
+    assert_advice("limit_reached", "raise server.max_connections");
+    cli.apply_expecting("applied", &spec("96MiB", "4MiB", 200), &[]);
+    BlockingJetStreamTestClient::connect(&[address]).publish_numbered("orders.new", 3);
+    assert_work_flows(&cli);
+}

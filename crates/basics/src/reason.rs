@@ -244,7 +244,8 @@ reasons! {
     /// which the Raft logs of busy streams then take again.
     DiskFullRepeatedly = "disk_full_repeatedly",
         "delete files outside the store, enlarge the disk, or lower the limits of streams";
-    /// The engine has logged a store error that no probe confirms, so the agent does not restart it.
+    /// The engine has logged a store error that no probe confirms, so the agent does not restart it. With NimsForest, a sender
+    /// can cause such a line. The warning ends five minutes after the last one.
     StoreErrorLogged = "store_error_logged",
         "check the engine's log and its disk; if a stream accepts no messages, run `forest-agent restart`";
     /// The engine does not start, because its snapshot of the JetStream meta group is damaged. The streams' files

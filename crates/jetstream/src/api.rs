@@ -92,9 +92,7 @@ impl NatsClient {
         max_bytes: i64,
     ) -> NatsResult<()> {
         stored.max_bytes = max_bytes;
-        stored.other.insert("discard".to_owned(), "old".into());
-        // The server allows this only with `discard: new`.
-        stored.other.remove("discard_new_per_subject");
+        stored.discard_old_messages();
         self.send_stream_config(stream, &stored).await
     }
 

@@ -147,7 +147,7 @@ impl StreamProblem {
                 "applications can neither publish nor consume there"
             }
             Some(Reason::StoreFull) => {
-                "all streams there refuse messages and can lose their leaders, so consumers cannot drain them"
+                "the streams in that store refuse messages and can lose their leaders, so consumers cannot drain them"
             }
             Some(Reason::AccountFull | Reason::StreamFull | Reason::StreamClosed) => {
                 "new messages are refused"
@@ -247,7 +247,7 @@ impl StreamProblem {
                     let limit = facts.limit.as_deref().unwrap_or("max_file_store");
                     apply_after(&format!("if the machines have room, raise jetstream.{limit} in the spec"))
                         .followed_by(&format!(
-                            "; to delete the oldest messages instead, lower max_bytes under {key}, and add \
+                            "; to delete the oldest messages instead, set a lower max_bytes under {key}, and add \
                              --accept-data-loss"
                         ))
                 }

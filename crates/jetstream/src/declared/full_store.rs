@@ -1,4 +1,4 @@
-//! Frees a full store by lowering the `max_bytes` of a declared stream, which usually has no leader then.
+//! Frees a full store by lowering the `max_bytes` of a declared stream, which has no leader then.
 //!
 //! A server above its limit stands for no election (`outOfResources` in its `raft.go`), so the stream can be neither read
 //! nor drained. The meta leader still passes an update on to each replica, although the request may get no response.
@@ -7,7 +7,7 @@
 //! `findings/nats-server-keeps-messages-beyond-a-lowered-limit-with-discard-new.sh`). The update therefore has `discard: old`,
 //! and the next round restores the declared value.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forest_basics::size::format_bytes;
 use forest_core::nats::account::qualify;
@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::plan::{DeclarationSteps, defaults_for};
-use super::{DeclaredStreams, READ_TIMEOUT, StreamReading};
+use super::{DeclaredStreams, READ_TIMEOUT};
 
 /// The part of a `JSZ` response with the complete configuration of each stream.
 #[derive(Deserialize)]
@@ -47,48 +47,34 @@ pub(super) struct Trim {
     change: DeclarationChange,
     /// The configuration that a replica has.
     stored: StreamConfig,
-    max_bytes: i64,
+    /// The declared configuration, of which only `max_bytes` is applied.
+    wanted: StreamConfig,
 }
 
 impl DeclaredStreams {
-    /// Returns a trim for each stream on a full store whose declaration lowers `max_bytes` below its size, by qualified name.
-    /// A stream that cannot be examined is left out, and so is one that an ordinary update trims.
+    /// Returns a trim for each `unavailable` stream on a full store whose declaration lowers `max_bytes` below its size, by
+    /// qualified name. A stream that cannot be examined is left out.
     pub(super) async fn find_trims(
         &self,
         request: &PlanDeclarations,
-        reading: &StreamReading,
+        unavailable: &BTreeSet<String>,
     ) -> BTreeMap<String, Trim> {
         let mut trims = BTreeMap::new();
-        let mut inventory = None;
-        for declared in request.spec.declared_streams() {
+        if unavailable.is_empty() {
+            return trims;
+        }
+        let Ok(inventory) = self.observer.inventory().await else { return trims };
+
+        for declared in
+            request.spec.declared_streams().filter(|declared| unavailable.contains(&declared.stream_name()))
+        {
             let name = declared.stream_name();
             let defaults = defaults_for(&request.spec, declared.account, request.nodes, self.limits);
             let wanted = defaults.stream_config(declared, None);
             let Some(limit) = size_limit(&wanted) else { continue };
-            let is_lowered = |config: &StreamConfig, state: &StreamState| {
-                state.bytes > limit && size_limit(config).is_none_or(|present| present > limit)
-            };
-            let may_need_trim = match reading.existing.get(&name) {
-                Some(present) => {
-                    wanted.other["discard"] == "new" && is_lowered(&present.info.config, &present.info.state)
-                }
-                None => reading.unavailable.contains(&name),
-            };
-            if !may_need_trim {
-                continue;
-            }
-
-            if inventory.is_none() {
-                inventory = self.observer.inventory().await.ok();
-            }
-            let Some(node) = inventory.as_deref().and_then(|inventory| find_full_replica(inventory, &name))
-            else {
-                continue;
-            };
-            let Some(StoredStream { config, state }) = self.read_replica(node, &name).await else {
-                continue;
-            };
-            if !is_lowered(&config, &state) {
+            let Some(node) = find_full_replica(&inventory, &name) else { continue };
+            let Some(StoredStream { config, state }) = self.read_replica(node, &name).await else { continue };
+            if state.bytes <= limit || size_limit(&config).is_some_and(|present| present <= limit) {
                 continue;
             }
 
@@ -99,7 +85,7 @@ impl DeclaredStreams {
                 field: Some("max_bytes".to_owned()),
                 detail: format!("{old_limit} → {} (frees the full store)", format_bytes(limit)),
             };
-            trims.insert(name, Trim { change, stored: config, max_bytes: wanted.max_bytes });
+            trims.insert(name, Trim { change, stored: config, wanted });
         }
         trims
     }
@@ -107,7 +93,8 @@ impl DeclaredStreams {
     /// Sends the trims of `plan`. Only the next reading shows whether they have worked.
     pub(super) async fn run_trims(&self, plan: &DeclarationSteps) {
         for (stream, trim) in &plan.trims {
-            if let Err(err) = self.nats.trim_stream(stream, trim.stored.clone(), trim.max_bytes).await {
+            if let Err(err) = self.nats.trim_stream(stream, trim.stored.clone(), trim.wanted.max_bytes).await
+            {
                 tracing::debug!(stream, %err, "the update of a stream on a full store was not confirmed");
             }
         }
@@ -135,9 +122,20 @@ impl DeclarationSteps {
                 "an unknown number of its oldest messages is deleted, whether or not they were consumed";
             self.predict(DataEffectKind::Lost, stream, None, loss.to_owned());
             self.changes.push(trim.change.clone());
+            self.warn_if_full_after_trim(stream, &trim.wanted);
             self.unavailable.remove(stream);
         }
         self.trims = trims;
+    }
+
+    /// Warns that `stream` is at its limit once it is trimmed, if its `config` then refuses messages.
+    pub(super) fn warn_if_full_after_trim(&mut self, stream: &str, config: &StreamConfig) {
+        if config.discards_new_messages() {
+            self.warnings.insert(format!(
+                "{stream} is then at its new limit, and with `discard: new` it refuses messages until you raise that \
+                 limit or messages are removed"
+            ));
+        }
     }
 }
 

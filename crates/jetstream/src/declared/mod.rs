@@ -244,11 +244,8 @@ impl DeclaredStreams {
         request: &PlanDeclarations,
         rehearsal: Option<impl Future<Output = Result<(S, RehearsalClients), Fault>>>,
     ) -> Result<(DeclarationSteps, ExistingStreams), Fault> {
-        let reading = self.read_declared(request).await?;
-        let trims = self.find_trims(request, &reading).await;
-        let StreamReading { existing, mut unavailable } = reading;
-        unavailable.extend(trims.keys().cloned());
-
+        let StreamReading { existing, unavailable } = self.read_declared(request).await?;
+        let trims = self.find_trims(request, &unavailable).await;
         let mut plan = plan::plan(request, &existing, unavailable, self.limits);
         plan.add_trims(trims);
         if plan.steps.is_empty() {
@@ -342,6 +339,13 @@ impl DeclaredStreams {
                 step.promoted_from = None;
             }
             let stream = step.stream.clone();
+            if matches!(key.0, LossRisk::Trimming("max_bytes" | "max_msgs"))
+                && step.config.discards_new_messages()
+            {
+                step.is_trimmed_first = true;
+                let config = step.config.clone();
+                plan.warn_if_full_after_trim(&stream, &config);
+            }
             plan.predict(DataEffectKind::Lost, &stream, key.1.as_deref(), detail);
         }
         Ok(())
@@ -477,6 +481,11 @@ impl DeclaredStreams {
                         promotion::await_equality(&self.nats, step, origin, None).await?
                 {
                     return Err(NatsServerRequestError::new("the promotion", doubt));
+                }
+                if plan.step(stream).is_some_and(|step| step.is_trimmed_first) {
+                    let mut trimming = config.clone();
+                    trimming.discard_old_messages();
+                    self.nats.replace_stream_config(stream, trimming).await?;
                 }
                 self.nats.replace_stream_config(stream, config.clone()).await
             }

@@ -52,6 +52,9 @@ pub(super) struct StreamStep {
     pub(super) creates_consumers_last: bool,
     /// The origin of a mirror that is promoted.
     pub(super) promoted_from: Option<StreamOrigin>,
+    /// Whether the plan has announced that a lower limit removes messages, which a stream with `discard: new` does only
+    /// if it gets `discard: old` for a moment.
+    pub(super) is_trimmed_first: bool,
     /// Whether the mover has a new replica count to reach.
     pub(super) changes_replicas: bool,
     /// The risks to examine, by kind and consumer, each with the indexes of the changes that cause it.

@@ -1,7 +1,8 @@
 //! Stores, accounts, buckets and servers that reach a limit. Each case follows only the advice that `doctor` prints.
 
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
-use forest_tests::wait::wait_until;
+use forest_tests::wait::wait_for_value;
+use serde_json::Value;
 
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::streams::{LARGE_MESSAGE_BYTES, publish_until_refused};
@@ -23,22 +24,12 @@ fn advice_for(cli: &LocalForestCliFixture, reason: &str) -> String {
     cli.wait_for_finding(reason)["next"].as_str().unwrap().to_owned()
 }
 
-/// A replica that has not stored the last message yet can be elected once more, and steps down at the next.
-fn fill_until_leaderless(cli: &LocalForestCliFixture) {
-    wait_until("ORDERS has no leader and only full replicas", || {
-        publish_until_refused(&connect(cli), "orders.new");
-        let orders = &cli.run(&["stream", "list", "grove"]).1["streams"][0];
-        let full_nodes = cli.wait_for_finding("store_full")["nodes"].as_array().unwrap().len();
-        (orders["replication"]["availability"] == "leaderless" && full_nodes == 3).then_some(())
-    });
-}
-
 fn assert_work_flows(cli: &LocalForestCliFixture) {
     cli.wait_until_doctor_is_clean();
     let client = connect(cli);
     client.publish_numbered("other.new", 3);
     client.publish_numbered("orders.new", 3);
-    client.fetch_one("ORDERS", "billing");
+    assert!(client.fetch_one("ORDERS", "billing").subject.starts_with("orders."));
 }
 
 #[test]
@@ -55,19 +46,29 @@ fn full_store_is_freed_by_a_higher_limit_or_by_a_lower_max_bytes() {
     });
     assert!(cli.wait_for_finding("store_nearly_full")["message"].as_str().unwrap().contains("ORDERS"));
 
-    fill_until_leaderless(&cli);
+    publish_until_refused(&connect(&cli), "orders.new");
     let advice = advice_for(&cli, "store_full");
     assert!(advice.starts_with("if the machines have room, raise jetstream.max_file_store"), "{advice}");
     cli.apply_expecting("applied", &spec("32MiB", ""), &[]);
     assert_work_flows(&cli);
 
-    fill_until_leaderless(&cli);
+    publish_until_refused(&connect(&cli), "orders.new");
     let advice = advice_for(&cli, "store_full");
-    assert!(advice.contains("lower max_bytes under streams.ORDERS, and add --accept-data-loss"), "{advice}");
+    assert!(
+        advice.contains("a lower max_bytes under streams.ORDERS, and add --accept-data-loss"),
+        "{advice}"
+    );
     let trimmed = spec("32MiB", "max_bytes: 8MiB,");
-    let refusal = cli.apply_error(&trimmed, &[]);
-    assert_eq!(refusal["reason"], "data_at_risk", "{refusal:#}");
-    assert!(refusal["message"].as_str().unwrap().contains("an unknown number"), "{refusal:#}");
+    // A replica that had not stored the last message yet can be elected once more, and steps down at the next.
+    let plan_without_leader = || {
+        publish_until_refused(&connect(&cli), "orders.new");
+        let refusal = cli.apply_error(&trimmed, &[]);
+        assert_eq!(refusal["reason"], "data_at_risk", "{refusal:#}");
+        refusal["message"].as_str().unwrap().to_owned()
+    };
+    wait_for_value("the plan cannot count the messages", plan_without_leader, |plan| {
+        plan.contains("an unknown number")
+    });
     cli.apply_expecting("applied", &trimmed, &["--accept-data-loss"]);
 
     // The stream is at its own limit now, which affects no other.
@@ -75,6 +76,11 @@ fn full_store_is_freed_by_a_higher_limit_or_by_a_lower_max_bytes() {
     cli.apply_expecting("applied", &spec("32MiB", "max_bytes: 16MiB,"), &[]);
     assert_work_flows(&cli);
     cli.assert_engines_not_restarted(&engines);
+
+    // A stream that has a leader is trimmed as its plan says too, although it has `discard: new`.
+    cli.apply_expecting("applied", &spec("32MiB", "max_bytes: 1MiB,"), &["--accept-data-loss"]);
+    let state = connect(&cli).request("STREAM.INFO.ORDERS", &Value::Null)["state"].take();
+    assert!(state["bytes"].as_u64().unwrap() <= 1 << 20, "{state:#}");
     cli.run_ok(&["stream", "verify", "grove"]);
 }
 

@@ -478,6 +478,19 @@ pub struct StreamConsumerLimits {
 }
 
 impl StreamConfig {
+    /// Returns whether the stream refuses new messages at a limit. It needs the complete configuration.
+    #[must_use]
+    pub fn discards_new_messages(&self) -> bool {
+        self.other.get("discard").is_some_and(|policy| policy == "new")
+    }
+
+    /// Makes the stream delete its oldest messages at a limit.
+    pub fn discard_old_messages(&mut self) {
+        self.other.insert("discard".to_owned(), "old".into());
+        // The server allows this only with `discard: new`.
+        self.other.remove("discard_new_per_subject");
+    }
+
     /// Returns a configuration from `/jsz` with all of its fields.
     #[must_use]
     pub fn unpacked(&self) -> Self {

@@ -340,6 +340,10 @@ impl NodeStoreIdentityChecker {
 const LOST_STORE_REMEDY: &str =
     "if the store is permanently lost, run `forest-agent restart --accept-empty-store`";
 
+/// Advice for a node whose server runs without its store, because the quorum needs it.
+pub const RUNNING_WITHOUT_STORE_REMEDY: &str = "restart no server, and put the store back if you can; otherwise start the nodes that are down, after which this \
+     server stops; if most nodes have lost their stores, follow \"Everything is lost\" in docs/guides/runbook.md";
+
 fn new_store_id() -> String {
     format!("{:016x}", rand::random::<u64>())
 }

@@ -142,6 +142,8 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let dependency_fault = steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
 
     first_by_severity([
+        // A vanished store also makes writes fail, which no restart would cure.
+        inputs.observed.vanished_store.and_then(|_| failed_step_fault(inputs, ReconcileStepName::DataDir)),
         hang_fault(inputs),
         inputs.log_error.cloned(),
         dependency_fault,

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::ControlOperation;
 use crate::config::AgentSettings;
 use crate::control::protocol::EmptyStoreAccepted;
-use crate::membership::store_identity::NodeStoreIdentityChecker;
+use crate::membership::store_identity::{NodeStoreIdentityChecker, RUNNING_WITHOUT_STORE_REMEDY};
 use crate::node::ObservedNodeState;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
@@ -92,9 +92,7 @@ impl ControlOperation {
 
         let message = "cannot rejoin with an empty store: this node's server still runs, because the other nodes would \
                        have no quorum without it; nothing was changed";
-        let remedy =
-            "run `morpheus doctor FOREST`, repair the other nodes first, and then run this command again";
-        Err(Fault::new(Reason::StoreMissing, message).with_remedy(remedy))
+        Err(Fault::new(Reason::StoreMissing, message).with_remedy(RUNNING_WITHOUT_STORE_REMEDY))
     }
 
     /// Refuses while the forest has no quorum. An empty server could not restore it, and would only hide that it is lost.

@@ -189,6 +189,10 @@ impl ReconcileStep for DataDirReconcileStep {
             Ok(_) => None,
             Err(fault) => vanished_store::assess(node.as_str(), fault, previous, &observed).await,
         };
+        let result = match (result, vanished) {
+            (Err(fault), Some(store)) => Err(vanished_store::explain_running_engine(fault, store)),
+            (result, _) => result,
+        };
         ReconcileStepCheckOutcome::new(result, vec![ObservedStateUpdate::VanishedStore(vanished)])
     }
 

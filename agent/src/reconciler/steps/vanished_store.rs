@@ -14,6 +14,7 @@ use forest_core::registry::RegisteredNode;
 use futures::future::join_all;
 
 use crate::agent_client::{AgentEndpoint, fetch_health};
+use crate::membership::store_identity::RUNNING_WITHOUT_STORE_REMEDY;
 use crate::node::{ObservedClusterMember, VanishedStore};
 
 /// The reasons of a check that has read the store's directory and not found this node's store. A read error has another.
@@ -37,6 +38,18 @@ pub(super) async fn assess(
     let since = previous.map_or_else(Instant::now, |previous| previous.since);
     let must_stop = since.elapsed() >= CONFIRMATION_DELAY && others_keep_quorum(node, observed).await;
     Some(VanishedStore { since, must_stop })
+}
+
+/// Adds to `fault` why the engine keeps running without its store, and replaces the advice that needs it to stop.
+pub(super) fn explain_running_engine(fault: Fault, store: VanishedStore) -> Fault {
+    if store.must_stop || store.since.elapsed() < CONFIRMATION_DELAY {
+        return fault;
+    }
+    let message = format!(
+        "{}; its server keeps running, because the others would have no quorum without it",
+        fault.message
+    );
+    Fault { message, ..fault }.with_remedy(RUNNING_WITHOUT_STORE_REMEDY)
 }
 
 async fn others_keep_quorum(node: &str, observed: &ObservedClusterMember) -> bool {

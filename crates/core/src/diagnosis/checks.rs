@@ -223,6 +223,9 @@ fn effect_of(name: HealthCheckName, reason: Option<Reason>) -> &'static str {
         (_, Some(Reason::DiskFullRepeatedly)) => {
             "the server is likely to stop again, which disconnects its clients"
         }
+        (_, Some(Reason::StoreMissing | Reason::StoreMismatch)) => {
+            "the server loses its copy of all messages when it stops"
+        }
         (_, Some(Reason::GateFailed)) => "messages may be missing, and no other node may restart",
         (_, Some(reason)) if reason.code().starts_with("nimsforest_") => {
             "NimsForest may not do all of its work"

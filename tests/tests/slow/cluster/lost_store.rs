@@ -90,14 +90,12 @@ fn server_whose_store_has_vanished_stops_unless_the_quorum_needs_it() {
     // Neither server may stop, because only one would be left.
     fs::rename(store(2), &hidden_store).unwrap();
     fs::remove_dir_all(store(1)).unwrap();
-    let finding = wait_for_value(
-        "doctor names the first node",
-        || cli.wait_for_finding("store_missing"),
-        |finding| finding["nodes"][0] == "grove-node-1",
-    );
-    let advice = finding["next"].as_str().unwrap().split('`').nth(1).unwrap();
-    let follow_advice = || cli.raw_command(&advice.split(' ').skip(1).collect::<Vec<_>>()).output().unwrap();
-    let refusal = String::from_utf8(follow_advice().stderr).unwrap();
+    let advice = || cli.wait_for_finding("store_missing")["next"].as_str().unwrap().to_owned();
+    wait_for_value("doctor says that the server must keep running", advice, |advice| {
+        advice.starts_with("restart no server")
+    });
+    let accept = ["ssh", "grove", "grove-node-1", "--", "forest-agent", "restart", "--accept-empty-store"];
+    let refusal = String::from_utf8(cli.raw_command(&accept).output().unwrap().stderr).unwrap();
     assert!(refusal.contains("server still runs"), "{refusal}");
     cli.assert_engines_not_restarted(&engines);
 
@@ -109,8 +107,10 @@ fn server_whose_store_has_vanished_stops_unless_the_quorum_needs_it() {
     );
     wait_for_value("the first server has stopped", || cli.engine_pids(), |pids| pids[0].is_null());
 
-    let output = follow_advice();
-    assert!(output.status.success(), "{advice}: {output:?}");
+    let command = format!("`morpheus {}`", accept.join(" "));
+    wait_for_value("doctor advises an empty store", advice, |advice| advice.contains(&command));
+    let output = cli.raw_command(&accept).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
     cli.wait_until_doctor_is_clean();
     assert_eq!(cli.engine_pids()[1..], engines[1..]);
     BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)[..1])

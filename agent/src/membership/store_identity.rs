@@ -342,7 +342,8 @@ const LOST_STORE_REMEDY: &str =
 
 /// Advice for a node whose server runs without its store, because the quorum needs it.
 pub const RUNNING_WITHOUT_STORE_REMEDY: &str = "restart no server, and put the store back if you can; otherwise start the nodes that are down, after which this \
-     server stops; if most nodes have lost their stores, follow \"Everything is lost\" in docs/guides/runbook.md";
+     server stops; if most nodes have lost their stores, follow \"The quorum is lost\" in docs/guides/runbook.md, and \
+     \"Everything is lost\" only if all have";
 
 fn new_store_id() -> String {
     format!("{:016x}", rand::random::<u64>())

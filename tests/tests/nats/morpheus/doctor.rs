@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use forest_tests::command::run_with_timeout;
 use forest_tests::process::signal;
 use forest_tests::signed;
-use forest_tests::wait::wait_for_value;
+use forest_tests::wait::{wait_for_value, wait_until};
 use jiff::Timestamp;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -38,6 +38,10 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     let output = run_with_timeout(plant.env("TOKEN", VARIABLE));
     assert!(output.status.success(), "{output:?}");
     assert_eq!(wait_for_findings(&cli, 0), [Value::Null; 0]);
+
+    // An agent writes its events with a delay, and a kill loses those that it has not written.
+    let events = cli.share_dir().join("forests/grove/grove-node-2/state/events.json");
+    wait_until("the agent has written its events", || events.exists().then_some(()));
 
     let pids_of = |node: &str| {
         let all = cli.processes().into_iter();
@@ -89,14 +93,16 @@ fn doctor_command_reports_the_root_cause_and_redacts_secrets_in_the_support_bund
     assert_eq!(cli.run(&args).1["error"]["reason"], "local_state");
     assert_eq!(fs::read_to_string(&path).unwrap(), text);
 
-    // The returning peer makes the agent write to its log, which is full.
+    // A reload of the server makes the agent write to its log, which is full.
     log.set_len(9 << 20).unwrap();
-    cli.run_ok(&["node", "repair", "grove"]);
+    pids_of("grove-node-1/run/nats-server.conf").into_iter().for_each(|pid| signal(pid, Signal::HUP));
     let log_bytes = || log.metadata().unwrap().len();
     wait_for_value("the agent continues in a rotated log", log_bytes, |bytes| (1..1 << 20).contains(bytes));
     let rotated = cli.share_dir().join("forests/grove/grove-node-1/agent.log.1");
     assert_eq!(rotated.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     assert!(fs::read_to_string(rotated).unwrap().contains("canary"));
+
+    cli.run_ok(&["node", "repair", "grove"]);
     wait_for_findings(&cli, 0);
     assert!(status().contains("grove-node-2: an unclean stop of the engine"), "{}", status());
     // Events from before the node was killed are still reported.

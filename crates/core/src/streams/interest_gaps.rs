@@ -125,8 +125,7 @@ impl SequenceReadings<'_> {
 
         // The servers do not say which delivered messages are pending, and which have used up `max_deliver`.
         let may_be_pending = consumer.num_ack_pending > 0 && message.seq > consumer.ack_floor.stream_seq;
-        let max_deliver = consumer.config.other.get("max_deliver").and_then(Value::as_i64);
-        may_be_pending && is_in_majority && max_deliver.is_none_or(|limit| limit <= 0)
+        may_be_pending && is_in_majority && !consumer.config.limits_deliveries()
     }
 
     fn is_in_majority(&self, seq: u64) -> bool {

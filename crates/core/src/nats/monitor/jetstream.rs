@@ -687,6 +687,13 @@ impl ConsumerConfig {
         if self.filters().next().is_none() { vec![">"] } else { self.filters().collect() }
     }
 
+    /// Returns whether the consumer gives up on a message after `max_deliver` attempts.
+    #[must_use]
+    pub fn limits_deliveries(&self) -> bool {
+        let max_deliver = |config: &Self| config.other.get("max_deliver").and_then(Value::as_i64);
+        max_deliver(self).or_else(|| max_deliver(&self.unpacked())).is_some_and(|limit| limit > 0)
+    }
+
     /// Returns whether the consumer is durable, and is not one through which the server copies its stream.
     #[must_use]
     pub fn is_declarable(&self) -> bool {

@@ -3,6 +3,9 @@
 //! The JetStream API reports how many messages await an acknowledgement, but not which. Such a consumer is therefore
 //! rewound to its ack floor, unless the snapshot has its exact state. Before 2.15, that is the case for the consumers
 //! with file storage that have a replica on the stream's leader.
+//!
+//! A work queue keeps a job that has used up `max_deliver`, but a cluster deletes it when it restores a position beyond
+//! it. The consumer of such a queue is therefore rewound to the start, where no acknowledged message is left.
 
 use std::collections::VecDeque;
 
@@ -86,6 +89,8 @@ pub(super) struct ConsumerPositionTracker<'a> {
     filters: Vec<&'a str>,
     /// The position to which the consumer is rewound, or `None` if it has no unacknowledged message.
     rewound_to: Option<ConsumerPosition>,
+    /// Whether the stream may hold jobs on which the consumer has given up.
+    may_have_failed_jobs: bool,
     /// Number of the consumer's messages between `rewound_to` and its last delivery.
     passed_messages: u64,
     /// Whether the stream keeps messages only for its consumers.
@@ -106,10 +111,10 @@ impl<'a> ConsumerPositionTracker<'a> {
         let config = &listed.config;
         let filters = config.filters().collect();
 
-        // A work queue keeps a message that has exhausted `max_deliver` below the ack floor, where a restore would
-        // take it for acknowledged. It holds no acknowledged message that could be repeated.
-        let may_have_dead_letters = stream_config.is_work_queue() && listed.num_redelivered > 0;
-        let rewound_to = if may_have_dead_letters {
+        // The server does not report failed jobs. With `max_deliver: 1`, they do not even count as redelivered.
+        let may_have_failed_jobs =
+            stream_config.is_work_queue() && (config.limits_deliveries() || listed.num_redelivered > 0);
+        let rewound_to = if may_have_failed_jobs {
             Some(ConsumerPosition { stream_seq: 0, ..listed.ack_floor })
         } else if listed.num_ack_pending > 0 {
             Some(listed.ack_floor)
@@ -129,6 +134,7 @@ impl<'a> ConsumerPositionTracker<'a> {
             listed,
             filters,
             rewound_to,
+            may_have_failed_jobs,
             passed_messages: 0,
             retains_messages: !stream_config.has_limits_retention(),
             undelivered_messages: 0,
@@ -203,7 +209,9 @@ impl<'a> ConsumerPositionTracker<'a> {
             state.delivered.stream_seq >= listed.delivered.stream_seq
                 && state.ack_floor.stream_seq >= listed.ack_floor.stream_seq
         };
-        if let Some(state) = exact.filter(is_current) {
+        if let Some(state) = exact.filter(is_current)
+            && !self.may_have_failed_jobs
+        {
             record.state = state;
         } else {
             record.state.delivered = self.rewound_to.unwrap_or(listed.delivered.position());
@@ -273,6 +281,27 @@ mod tests {
         };
         let record = record_of(&listed, None);
         assert_eq!((record.state.delivered.stream_seq, record.repeated), (6, 0));
+    }
+
+    #[test]
+    fn consumer_of_a_work_queue_with_max_deliver_starts_again_even_if_its_exact_state_is_known() {
+        let listed = ConsumerInfo {
+            config: from_value(json!({"max_deliver": 1})).unwrap(),
+            ack_floor: position(2, 2),
+            delivered: delivery(2, 2),
+            ..Default::default()
+        };
+        let work_queue = from_value(json!({"retention": "workqueue"})).unwrap();
+        let exact = StoredConsumerState {
+            delivered: position(2, 2),
+            ack_floor: position(2, 2),
+            ..Default::default()
+        };
+
+        let record = ConsumerPositionTracker::new(&listed, &work_queue, false).to_record(Some(exact), 2);
+
+        assert_eq!(record.state.ack_floor.stream_seq, 0);
+        assert_eq!(record.state.delivered.stream_seq, 0);
     }
 
     #[test]

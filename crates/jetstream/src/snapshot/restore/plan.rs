@@ -21,7 +21,7 @@ use super::sourcing_consumers::acknowledge_sourced_messages;
 use super::space::StoreSpaceLedger;
 use crate::mover::find_obstacle_to_growth;
 use crate::snapshot::StreamBackupRecord;
-use crate::snapshot::record::SnapshotFormat;
+use crate::snapshot::record::{ConsumerBackupRecord, SnapshotFormat};
 use crate::snapshot::restore_marker::{is_being_restored, mark_restored, restored_from};
 use crate::stream_fields::describe_config_differences;
 
@@ -414,14 +414,9 @@ impl BackupRestorePlanner<'_> {
     fn warn_about_contents(&self, restored: &StreamBackupRecord) -> Vec<String> {
         let now = self.destination.now;
         let mut warnings = Vec::new();
-        for consumer in restored.consumers.iter().filter(|consumer| consumer.repeated > 0) {
-            warnings.push(format!(
-                "consumer {} redelivers up to {} in addition to {}",
-                consumer.name,
-                format_count(consumer.repeated, "processed message"),
-                format_count(consumer.unacknowledged, "unacknowledged message")
-            ));
-        }
+        warnings.extend(
+            restored.consumers.iter().filter_map(|consumer| describe_redeliveries(restored, consumer)),
+        );
         for name in &restored.unavailable_consumers {
             warnings.push(format!(
                 "consumer {name} is not restored, because it did not respond during the backup"
@@ -548,6 +543,29 @@ pub(super) fn with_replica_count(mut record: StreamBackupRecord, count: usize) -
         consumer.config.set_replica_setting(ReplicaSetting::new(desired.min(count), desired));
     }
     record
+}
+
+/// Describes the messages that `consumer` has finished with, but gets again after the restore of `stream`.
+fn describe_redeliveries(stream: &StreamBackupRecord, consumer: &ConsumerBackupRecord) -> Option<String> {
+    // The backup's count can include deleted messages. A work queue has deleted all that were processed.
+    let (repeated, noun) = if stream.config.is_work_queue() {
+        (
+            consumer.repeated.min(stream.contents.messages.saturating_sub(consumer.unacknowledged)),
+            "failed job",
+        )
+    } else {
+        (consumer.repeated, "processed message")
+    };
+    if repeated == 0 {
+        return None;
+    }
+
+    Some(format!(
+        "consumer {} redelivers up to {} in addition to {}",
+        consumer.name,
+        format_count(repeated, noun),
+        format_count(consumer.unacknowledged, "unacknowledged message")
+    ))
 }
 
 #[cfg(test)]

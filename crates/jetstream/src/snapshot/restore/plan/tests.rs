@@ -4,7 +4,7 @@ use forest_core::streams::{AssignedStreams, StreamContents, StreamServerResponse
 use serde_json::{Value, from_value, json};
 
 use super::*;
-use crate::snapshot::record::{ConsumerBackupRecord, SourceProgress};
+use crate::snapshot::record::SourceProgress;
 
 /// Returns a stream of 400 bytes with `settings`.
 fn record(name: &str, settings: &Value) -> StreamBackupRecord {
@@ -222,4 +222,21 @@ fn restored_stream_that_has_lost_its_last_messages_does_not_count_as_finished() 
     let mut truncated = record("A", &json!({"metadata": {"forest.restored_from": "f1"}}));
     truncated.contents.last_seq = 3;
     assert_blocked(&[plain("A")], &forest(&[truncated]), false, "already exists");
+}
+
+#[test]
+fn work_queue_redelivers_no_more_failed_jobs_than_it_holds() {
+    let mut queue = record("JOBS", &json!({"retention": "workqueue"}));
+    queue.contents.messages = 3;
+    let consumer = ConsumerBackupRecord {
+        name: "w".to_owned(),
+        repeated: 3191,
+        unacknowledged: 1,
+        ..Default::default()
+    };
+
+    assert_eq!(
+        describe_redeliveries(&queue, &consumer).unwrap(),
+        "consumer w redelivers up to 2 failed jobs in addition to 1 unacknowledged message"
+    );
 }

@@ -114,6 +114,13 @@ groups:
         annotations:
           summary: "consumers that make no progress in {{ $labels.forest_id }}: {{ $value }}"
           next: "morpheus doctor {{ $labels.forest_id }}"
+      - alert: ForestJobsFailed
+        expr: max by (forest_id) (forest_agent_stream_problems{reason="jobs_failed"} * on (instance, job) group_left (forest_id) forest_agent_node_info) > 0
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "work queues with failed jobs in {{ $labels.forest_id }}: {{ $value }}"
+          next: "morpheus doctor {{ $labels.forest_id }}"
       - alert: ForestStoreFull
         expr: (forest_agent_jetstream_storage_bytes / forest_agent_jetstream_storage_limit_bytes >= 1 or forest_agent_jetstream_memory_bytes / forest_agent_jetstream_memory_limit_bytes >= 1) * on (instance, job) group_left (forest_id, node_id) forest_agent_node_info
         for: 1m

@@ -201,6 +201,8 @@ fn add_stream_metrics(metrics: &mut MetricFamilies, health: &StreamHealthReport)
     }
     let help = "Stream replicas of the whole forest that have not caught up with their leaders";
     metrics.add("stream_replicas_behind", help, Some(count_to_f64(health.replicas_behind)));
+    let help = "Lower bound for the jobs in all work queues that have used up max_deliver";
+    metrics.add("stream_failed_jobs", help, Some(count_to_f64(health.failed_jobs)));
     let is_complete = health.completeness == InventoryCompleteness::Complete;
     let help = "1 if the meta leader and every server reported their streams, otherwise 0";
     metrics.add("stream_inventory_complete", help, Some(f64::from(is_complete)));

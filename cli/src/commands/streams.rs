@@ -92,7 +92,7 @@ impl ListStreamsArgs {
 }
 
 /// Puts the reason code of an object's problem in its `row`, where the state would only say that its replicas work.
-fn with_problem(mut row: [String; 9], health: Option<&StreamHealthReport>) -> Vec<String> {
+fn with_problem(mut row: [String; 10], health: Option<&StreamHealthReport>) -> Vec<String> {
     let [name, state, ..] = &mut row;
     let problem = health.iter().flat_map(|health| &health.problems).find(|problem| problem.afflicts(name));
     if let Some(problem) = problem

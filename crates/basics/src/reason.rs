@@ -610,6 +610,9 @@ reasons! {
     ConsumerStuck = "consumer_stuck",
         "check that its application is running and acknowledges messages; if it runs only now and then, set the \
          consumer's stuck_after in the spec if it is declared, or else forest.stuck_after in the metadata";
+    /// A work queue has held jobs for a minute that have used up their consumer's `max_deliver`.
+    JobsFailed = "jobs_failed",
+        "fix the cause and replay the jobs, or delete each by its sequence; `morpheus doctor FOREST` prints the commands";
     /// A source or a mirror has been behind its origin for ten minutes, and has copied nothing in that time.
     StreamCopyStuck = "stream_copy_stuck",
         "raise the limit of the stream that refuses the next message, such as max_msgs or max_msg_size; otherwise look \

@@ -47,7 +47,7 @@ const DOWN_PEER_TIMEOUT: Duration = Duration::from_millis(250);
 const MQTT_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for asking an ingress server for the number of its clients.
 const INGRESS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause between the two readings that confirm unequal message counts. Followers apply a change within milliseconds.
+/// Pause between the two readings that confirm unequal counts or failed jobs. Followers apply a change within milliseconds.
 const SECOND_READING_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for reading the meta group's log from the local disk.
 const META_LOG_TIMEOUT: Duration = Duration::from_millis(500);
@@ -218,7 +218,7 @@ impl StreamInventoryGatherer {
                 Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
             }
         };
-        let (assigned, later) = tokio::join!(listing, self.read_again_if_counts_differ(&responses));
+        let (assigned, later) = tokio::join!(listing, self.read_again_if_in_doubt(&responses));
 
         let mut inventory = StreamInventory::build(&responses, &assigned);
         // This stream exists for milliseconds, and must not be reported for having only one replica.
@@ -228,9 +228,10 @@ impl StreamInventoryGatherer {
             observed.nimsforest.active_node(&self.settings, &observed.share)
         };
 
-        if let Some(later) = later {
-            inventory.mark_unequal_counts(&responses, &later);
+        if let Some(later) = &later {
+            inventory.mark_unequal_counts(&responses, later);
         }
+        inventory.count_failed_jobs(&responses, later.as_ref());
         self.identify_transient_consumers(&mut inventory).await;
         (inventory, responses)
     }
@@ -298,13 +299,10 @@ impl StreamInventoryGatherer {
         }
     }
 
-    /// Returns a second reading if one is needed to tell a diverged replica from traffic.
+    /// Returns a second reading if one is needed to tell a diverged replica or a failed job from traffic.
     #[expect(clippy::disallowed_methods, reason = "the comparison needs a minimum time between the readings")]
-    async fn read_again_if_counts_differ(
-        &self,
-        first: &StreamServerResponses,
-    ) -> Option<StreamServerResponses> {
-        if !first.has_unequal_counts() {
+    async fn read_again_if_in_doubt(&self, first: &StreamServerResponses) -> Option<StreamServerResponses> {
+        if !first.has_unequal_counts() && !first.may_show_failed_jobs() {
             return None;
         }
         sleep(SECOND_READING_DELAY).await;

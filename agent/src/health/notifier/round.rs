@@ -12,7 +12,8 @@ use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProb
 const REDISCOVERY_SECONDS: u64 = 75;
 const NODE_ID_PREFIX: &str = "node_down/";
 /// The problems that are notified for each object, so that one neglected application cannot hide the next.
-const REASONS_BY_OBJECT: [Reason; 3] = [Reason::LimitReached, Reason::ConsumerStuck, Reason::StreamCopyStuck];
+const REASONS_BY_OBJECT: [Reason; 4] =
+    [Reason::LimitReached, Reason::ConsumerStuck, Reason::JobsFailed, Reason::StreamCopyStuck];
 
 /// The forest as the notifier sees it in one round.
 pub(super) struct NotifierRound<'a> {

@@ -248,7 +248,10 @@ fn stream_cells(stream: &InventoryStream, problems: &[StreamProblem]) -> [Markup
             Some((consumer, lag)) => html! { (format_number(lag)) @if lag > 0 { small { (consumer) } } },
             None => html! { (MISSING_VALUE) },
         },
-        html! { @if let Some(contents) = stream.contents { (format_number(contents.messages)) } @else { (MISSING_VALUE) } },
+        html! {
+            @if let Some(contents) = stream.contents { (format_number(contents.messages)) } @else { (MISSING_VALUE) }
+            @if let Some(failed @ 1..) = stream.failed_jobs { small { "at least " (format_number(failed)) " failed" } }
+        },
         html! { @if let Some(contents) = stream.contents { (format_bytes(contents.bytes)) } @else { (MISSING_VALUE) } },
     ]
 }

@@ -190,6 +190,7 @@ impl SshProvider {
             installs: installs.collect::<Result<_, _>>()?,
             cloud: None,
             notes: survey.plans().flat_map(|plan| plan.notes(&record.id)).chain(departures).collect(),
+            routine_notes: survey.plans().filter_map(MachinePlan::describe_selected_address).collect(),
         };
         Ok(SshOrder { provider: self, plans, files, quote })
     }

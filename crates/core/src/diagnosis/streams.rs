@@ -117,6 +117,7 @@ impl StreamProblem {
             Some(Reason::ConsumerReplicaDown) => ("consumer", format!("{has} a replica that is not running")),
             Some(Reason::ConsumerUnavailable) => ("consumer", format!("{is} offline or leaderless")),
             Some(Reason::ConsumerStuck) => ("consumer", format!("{is} making no progress")),
+            Some(Reason::JobsFailed) => ("work queue", format!("{has} failed jobs")),
             Some(Reason::StreamCopyStuck) => {
                 ("stream", format!("{is} making no progress in copying an origin"))
             }
@@ -161,6 +162,7 @@ impl StreamProblem {
             }
             Some(Reason::LimitReached) => "whatever would exceed the limit is refused",
             Some(Reason::ConsumerStuck) => "messages are not processed",
+            Some(Reason::JobsFailed) => "these jobs have used up max_deliver, and no worker gets them again",
             Some(Reason::MqttConsumerOrphaned) => "messages that no client will read fill the store",
             Some(
                 Reason::OriginMissing
@@ -238,6 +240,7 @@ impl StreamProblem {
                 _ => manual(reason.remedy()),
             },
             Reason::ConsumerStuck => manual(&self.stuck_consumer_advice()),
+            Reason::JobsFailed => manual(&self.failed_jobs_advice()),
             Reason::AccountFull | Reason::AccountNearlyFull => apply_after(&format!(
                 "raise {} in the spec",
                 facts.spec_key.as_deref().unwrap_or("the limit")
@@ -343,6 +346,33 @@ impl StreamProblem {
                  if nothing needs its messages any more, run `nats consumer rm STREAM CONSUMER`"
             ),
         }
+    }
+
+    /// A reset deletes the failed jobs below its sequence, and all of them if it has none (measured with 2.15.1). The
+    /// oldest message of the queue may be a job that still runs, so no deletion is spelled out.
+    fn failed_jobs_advice(&self) -> String {
+        const DELETE: &str = "`nats stream rmm STREAM SEQUENCE`";
+
+        let first_seq = self.facts.first_seq.unwrap_or(1);
+        let look = format!(
+            "read the oldest job with `nats stream get STREAM {first_seq}`, which may still be running, and fix the cause"
+        );
+        if self.facts.fixed {
+            return format!(
+                "{look}; then publish each failed job again, and delete its original with {DELETE}; \
+                 do so soon, because nats-server before 2.14 deletes them when a leader changes"
+            );
+        }
+
+        let reset = format!("`nats consumer reset STREAM CONSUMER --sequence {first_seq}`");
+        let replay = match &self.facts.only_consumer {
+            Some(consumer) => fill_placeholder(&reset, "CONSUMER", consumer),
+            None => format!("{reset} for each consumer"),
+        };
+        format!(
+            "{look}; then replay the jobs with {replay}, which also repeats those that are running, \
+             or delete a failed one with {DELETE}"
+        )
     }
 
     /// Makes the commands in `instruction` name the first object, and reach its account.

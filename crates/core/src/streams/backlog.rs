@@ -28,6 +28,8 @@ use crate::nats::monitor::{ConsumerInfo, JetStreamMetadata, StreamDetail};
 use crate::spec::{ForestSpec, Interval, STUCK_AFTER_KEY};
 
 const DEFAULT_STUCK_AFTER: Duration = Duration::from_mins(10);
+/// Time for which a work queue must hold failed jobs. An application may collect them by itself.
+const FAILED_JOBS_GRACE_PERIOD: Duration = Duration::from_mins(1);
 /// The most time that counts between two inventories. After a longer gap, the forest itself may not have been running.
 const MAX_COUNTED_GAP: Duration = Duration::from_mins(1);
 /// Number of jobs that must fail without an acknowledgement in between before the worker is suspected, and not the jobs.
@@ -66,6 +68,15 @@ struct StreamBacklogs {
     /// The messages that the stream has yet to copy, by the name of their origin.
     origins: BTreeMap<String, OriginBacklog>,
     unattended: Option<UnattendedBacklog>,
+    #[serde(default)]
+    failed: Option<FailedBacklog>,
+}
+
+/// The jobs of a work queue that have used up their deliveries.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct FailedBacklog {
+    messages: u64,
+    waited: Duration,
 }
 
 /// The jobs of a work queue that has no consumer.
@@ -132,7 +143,11 @@ pub struct StuckBacklog {
 pub(super) enum BacklogReader {
     Consumer(String),
     MissingConsumer,
-    Copy { origin: String },
+    /// The consumers have given up on the messages.
+    Operator,
+    Copy {
+        origin: String,
+    },
 }
 
 impl BacklogTracker {
@@ -167,6 +182,7 @@ impl BacklogTracker {
                 let declared = declared.remove(&stream.name).unwrap_or_default();
                 backlogs.observe_consumers(stream, reports, &declared, elapsed);
                 backlogs.observe_origins(inventory, stream, leader_report, elapsed);
+                backlogs.observe_failed(stream, elapsed);
 
                 // A declared consumer that is missing is a problem of its own.
                 if !declared.is_empty() || !lacks_consumer(inventory, stream, leader_report) {
@@ -176,8 +192,7 @@ impl BacklogTracker {
                 }
             }
 
-            if !backlogs.consumers.is_empty() || !backlogs.origins.is_empty() || backlogs.unattended.is_some()
-            {
+            if !backlogs.is_empty() {
                 self.streams.insert(stream.name.clone(), backlogs);
             }
         }
@@ -241,6 +256,18 @@ impl BacklogTracker {
                 });
             }
 
+            if let Some(backlog) = &backlogs.failed
+                && backlog.waited >= FAILED_JOBS_GRACE_PERIOD
+            {
+                stuck.push(StuckBacklog {
+                    reason: Reason::JobsFailed,
+                    stream: stream.clone(),
+                    reader: BacklogReader::Operator,
+                    messages: backlog.messages,
+                    waited: backlog.waited,
+                });
+            }
+
             let overdue = backlogs.origins.iter().find(|(_, backlog)| backlog.waited >= DEFAULT_STUCK_AFTER);
             if let Some((origin, backlog)) = overdue {
                 stuck.push(StuckBacklog {
@@ -257,6 +284,13 @@ impl BacklogTracker {
 }
 
 impl StreamBacklogs {
+    fn is_empty(&self) -> bool {
+        self.consumers.is_empty()
+            && self.origins.is_empty()
+            && self.unattended.is_none()
+            && self.failed.is_none()
+    }
+
     fn observe_consumers(
         &mut self,
         stream: &InventoryStream,
@@ -301,6 +335,17 @@ impl StreamBacklogs {
 
         let is_overdue = exceeds_stuck_after(&report.config.metadata, waited);
         self.unattended = Some(UnattendedBacklog { messages, waited, is_overdue, removed });
+    }
+
+    fn observe_failed(&mut self, stream: &InventoryStream, elapsed: Duration) {
+        if stream.consumers.iter().any(|consumer| consumer.replication.leader.is_none()) {
+            return;
+        }
+
+        let earlier = self.failed.take();
+        let Some(messages @ 1..) = stream.failed_jobs else { return };
+        let waited = earlier.map_or(Duration::ZERO, |earlier| earlier.waited.saturating_add(elapsed));
+        self.failed = Some(FailedBacklog { messages, waited });
     }
 
     fn observe_origins(

@@ -280,6 +280,8 @@ impl StreamServerResponses {
                 .filter(|(node, report)| leads(node, report.cluster.as_ref()))
                 .map(|(_, report)| silent_origins(name, report))
                 .unwrap_or_default(),
+            failed_jobs: None,
+            may_hold_failed_jobs: false,
             consumers: consumers.iter().map(|(name, reports)| self.consumer(name, reports, best)).collect(),
         }
     }
@@ -322,6 +324,7 @@ impl StreamServerResponses {
                 ack_floor_seq: best.ack_floor.stream_seq,
                 deliveries: best.delivered.consumer_seq,
                 ack_pending: best.num_ack_pending,
+                redelivered: best.num_redelivered,
                 undelivered: best.num_pending,
                 push_bound: best.push_bound,
             }),
@@ -425,7 +428,7 @@ fn running_reports<'a, T>(
 }
 
 /// Returns whether `node` claims to lead the group. A standalone server reports no group and always leads.
-fn leads(node: &str, view: Option<&RaftGroup>) -> bool {
+pub(super) fn leads(node: &str, view: Option<&RaftGroup>) -> bool {
     view.is_none_or(|view| view.leader == node)
 }
 

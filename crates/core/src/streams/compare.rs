@@ -176,8 +176,9 @@ impl StreamInventory {
                 }
                 continue;
             };
+            let may_lose_failed_jobs = is_announced(DataEffectKind::FailedJobsDeleted, None);
             if let Some(finding) = lost_leader(&stream.replication, &current.replication)
-                .or_else(|| lost_messages(stream, current))
+                .or_else(|| lost_messages(stream, current, may_lose_failed_jobs))
             {
                 add(None, finding);
                 continue;
@@ -243,7 +244,11 @@ fn lost_leader(before: &ReplicationState, after: &ReplicationState) -> Option<Fi
     Some((DataRegressionKind::Unavailable, format!("is {}", after.availability.label())))
 }
 
-fn lost_messages(stream: &InventoryStream, current: &InventoryStream) -> Option<Finding> {
+fn lost_messages(
+    stream: &InventoryStream,
+    current: &InventoryStream,
+    may_lose_failed_jobs: bool,
+) -> Option<Finding> {
     // Without a leader, the contents may be those of a replica that is behind.
     current.replication.leader.as_ref()?;
     let before = stream.contents?;
@@ -252,7 +257,11 @@ fn lost_messages(stream: &InventoryStream, current: &InventoryStream) -> Option<
     let missing = if current.is_interest_stream() {
         count_lost_messages(stream, current)
     } else {
-        min_message_count(stream, current, before, after).saturating_sub(after.messages)
+        let mut required = min_message_count(stream, current, before, after);
+        if may_lose_failed_jobs {
+            required = required.min(stream.unfinished_jobs());
+        }
+        required.saturating_sub(after.messages)
     };
 
     let detail = match describe_rewind(stream, current) {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::{
     DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamContents, StreamInventory,
@@ -269,7 +268,7 @@ impl PastComparison {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::streams::test_inventory::{configured_stream, consumer, forest};

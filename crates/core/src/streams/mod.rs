@@ -13,6 +13,7 @@ mod copy_progress;
 pub mod data_guard;
 pub mod declared;
 mod divergence;
+mod failed_jobs;
 mod gate;
 mod history;
 mod interest;
@@ -219,6 +220,13 @@ pub struct InventoryStream {
     /// error. Origins in another account or domain are not listed.
     #[serde(default)]
     pub silent_origins: Vec<String>,
+    /// A lower bound for the number of messages that have used up `max_deliver`. It is `null` unless this is a work queue
+    /// whose consumers all have `max_deliver` and a leader, and together cover its subjects.
+    #[serde(default)]
+    pub failed_jobs: Option<u64>,
+    /// Whether this is a work queue with `max_deliver` that holds messages for which no consumer waits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_hold_failed_jobs: bool,
     /// The stream's consumers, sorted by name.
     pub consumers: Vec<InventoryConsumer>,
 }
@@ -405,6 +413,9 @@ pub struct ConsumerProgress {
     pub deliveries: u64,
     /// Number of delivered messages that await an acknowledgement.
     pub ack_pending: u64,
+    /// Number of messages that have been delivered more than once and have not been acknowledged.
+    #[serde(default)]
+    pub redelivered: u64,
     /// Number of messages that have not been delivered yet. Only a leader counts them, so it is 0 without one.
     pub undelivered: u64,
     /// Whether this is a push consumer with a subscriber.

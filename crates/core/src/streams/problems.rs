@@ -125,12 +125,14 @@ impl StreamProblemTracker {
 
         let unconfirmed_reasons: BTreeSet<_> = unconfirmed.iter().map(|seen| seen.reason).collect();
         let replicas = inventory.streams.iter().flat_map(|stream| &stream.replication.replicas);
+        let failed_jobs = inventory.streams.iter().filter_map(|stream| stream.failed_jobs);
         StreamHealthReport {
             streams_without_leader,
             streams_offline,
             unread_nodes: inventory.unread_nodes.len() as u64,
             completeness: inventory.completeness,
             replicas_behind: replicas.filter(|replica| replica.state == ReplicaState::Behind).count() as u64,
+            failed_jobs: failed_jobs.fold(0, u64::saturating_add),
             problems: problems.collect(),
             unconfirmed: unconfirmed_reasons.into_iter().map(Into::into).collect(),
             settling: unconfirmed.iter().filter(|seen| !seen.is_being_created(inputs.time)).any(|seen| {
@@ -208,7 +210,10 @@ fn grace_period(reason: Reason) -> Duration {
         }
         Reason::LimitReached => LIMIT_GRACE_PERIOD,
         // The backlog tracker has done the waiting.
-        Reason::ConsumerStuck | Reason::StreamCopyStuck | Reason::MqttConsumerOrphaned => Duration::ZERO,
+        Reason::ConsumerStuck
+        | Reason::JobsFailed
+        | Reason::StreamCopyStuck
+        | Reason::MqttConsumerOrphaned => Duration::ZERO,
         _ => STREAM_GRACE_PERIOD,
     }
 }

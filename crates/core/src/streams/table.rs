@@ -6,7 +6,7 @@ use super::{InventoryConsumer, InventoryReplica, InventoryStream, ReplicationSta
 
 impl InventoryStream {
     /// The headers of [`Self::table_row`].
-    pub const TABLE_HEADERS: [&str; 9] = [
+    pub const TABLE_HEADERS: [&str; 10] = [
         "stream",
         "state",
         "replicas",
@@ -14,13 +14,14 @@ impl InventoryStream {
         "other replicas",
         "storage",
         "messages",
+        "failed",
         "size",
         "consumers",
     ];
 
     /// Returns the stream's row in a table. An unknown value is a dash.
     #[must_use]
-    pub fn table_row(&self) -> [String; 9] {
+    pub fn table_row(&self) -> [String; 10] {
         let [state, replicas, leader, followers] = self.replication.table_cells();
         [
             self.name.clone(),
@@ -30,6 +31,7 @@ impl InventoryStream {
             followers,
             or_dash(self.settings.as_ref().map(|settings| &settings.storage)),
             or_dash(self.contents.map(|contents| contents.messages)),
+            or_dash(self.failed_jobs),
             or_dash(self.contents.map(|contents| size::format_bytes(contents.bytes))),
             self.consumers.len().to_string(),
         ]
@@ -38,7 +40,7 @@ impl InventoryStream {
 
 impl InventoryConsumer {
     /// The headers of [`Self::table_row`].
-    pub const TABLE_HEADERS: [&str; 9] = [
+    pub const TABLE_HEADERS: [&str; 10] = [
         "consumer",
         "state",
         "replicas",
@@ -47,12 +49,13 @@ impl InventoryConsumer {
         "delivered",
         "ack floor",
         "ack pending",
+        "redelivered",
         "undelivered",
     ];
 
     /// Returns the row of this consumer of `stream` in a table. An unknown value is a dash.
     #[must_use]
-    pub fn table_row(&self, stream: &str) -> [String; 9] {
+    pub fn table_row(&self, stream: &str) -> [String; 10] {
         let [state, replicas, leader, followers] = self.replication.table_cells();
         let limit = self.settings.and_then(|settings| settings.max_ack_pending);
         let limit = limit.map(|limit| format!("/{limit}")).unwrap_or_default();
@@ -65,6 +68,7 @@ impl InventoryConsumer {
             or_dash(self.progress.map(|progress| progress.delivered_seq)),
             or_dash(self.progress.map(|progress| progress.ack_floor_seq)),
             or_dash(self.progress.map(|progress| format!("{}{limit}", progress.ack_pending))),
+            or_dash(self.progress.map(|progress| progress.redelivered)),
             or_dash(self.progress.map(|progress| progress.undelivered)),
         ]
     }

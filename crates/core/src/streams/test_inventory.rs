@@ -84,6 +84,8 @@ pub(crate) fn configured_stream(name: &str, replicas: &str, config: serde_json::
         message_times: StreamMessageTimes::default(),
         exceeds_max_age: false,
         silent_origins: Vec::new(),
+        failed_jobs: None,
+        may_hold_failed_jobs: false,
         consumers: Vec::new(),
     };
 
@@ -129,6 +131,7 @@ pub(crate) fn consumer(name: &str, replicas: &str, acknowledged: u64) -> Invento
         ack_floor_seq: acknowledged,
         deliveries: acknowledged,
         ack_pending: 0,
+        redelivered: 0,
         undelivered: 0,
         push_bound: false,
     };

@@ -6,6 +6,7 @@ mod backlogs;
 mod backup;
 mod declarations;
 mod doctor;
+mod failed_jobs;
 mod hand_made;
 mod lifecycle;
 mod monitoring;

@@ -41,7 +41,7 @@ fn streams_command_lists_replicas_and_consumer_positions_and_new_streams_raise_n
         })
     });
 
-    let progress = json!({"deliveries": 1, "delivered_seq": 1, "ack_floor_seq": 0, "ack_pending": 1, "undelivered": 2, "push_bound": false});
+    let progress = json!({"deliveries": 1, "delivered_seq": 1, "ack_floor_seq": 0, "ack_pending": 1, "redelivered": 0, "undelivered": 2, "push_bound": false});
     let is_settled = |result: &Value| {
         let orders = &result["streams"][0];
         let has_all_messages = |n: usize| orders["replication"]["replicas"][n]["contents"]["last_seq"] == 3;

@@ -17,6 +17,7 @@ struct Forest {
     /// The server's reports. The first is the work queue `JOBS`, in which 30 jobs wait for the consumer `worker`.
     streams: Vec<Value>,
     server_id: &'static str,
+    api_level: u32,
     account: &'static str,
     /// The keys of the spec besides its name.
     spec: &'static str,
@@ -44,6 +45,7 @@ impl Forest {
         Self {
             streams: vec![jobs],
             server_id: "first",
+            api_level: 3,
             account: "$G",
             spec: "",
             mqtt_session: None,
@@ -98,10 +100,11 @@ impl Forest {
 
     fn take_inventory(&mut self) {
         let account = json!({"name": self.account, "stream_detail": self.streams});
-        let jsz = json!({"server_id": self.server_id, "account_details": [account]});
+        let jsz = json!({"server_id": self.server_id, "api": {"level": self.api_level}, "account_details": [account]});
         let servers = [("n1".to_owned(), serde_json::from_value(jsz).unwrap())].into();
         let responses = StreamServerResponses { servers, ..StreamServerResponses::default() };
-        let inventory = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
+        let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
+        inventory.count_failed_jobs(&responses, Some(&responses));
         let spec = ForestSpec::parse(&format!("name: grove\n{}", self.spec)).unwrap();
         let now = self.start + self.elapsed;
 
@@ -471,4 +474,52 @@ fn source_that_is_stuck_at_its_first_message_is_not_hidden_by_a_busy_one() {
         add(&mut forest.streams[1]["state"]["last_seq"], 1);
     });
     assert_eq!(reported, ["stream_copy_stuck: COPY"]);
+}
+
+/// Returns a forest whose queue holds only 30 failed jobs, from sequence 17.
+fn forest_with_failed_jobs() -> Forest {
+    let mut forest = Forest::new();
+    forest.streams[0]["state"]["first_seq"] = 17.into();
+    forest.worker()["config"]["max_deliver"] = 3.into();
+    forest.worker()["num_pending"] = 0.into();
+    forest
+}
+
+#[test]
+fn failed_jobs_are_reported_after_a_minute_and_resolved_when_they_are_replayed() {
+    let mut forest = forest_with_failed_jobs();
+    assert_eq!(forest.run(1), NOTHING);
+    assert_eq!(forest.report.failed_jobs, 30);
+
+    assert_eq!(forest.run(1), ["jobs_failed: JOBS"]);
+    assert_eq!(forest.problem().describe(), "1 work queue has failed jobs: JOBS (at least 30 jobs)");
+
+    forest.worker()["num_pending"] = 30.into();
+    assert_eq!(forest.run(1), NOTHING);
+}
+
+#[test]
+fn failed_jobs_stay_reported_while_their_consumer_elects_a_leader() {
+    let mut forest = forest_with_failed_jobs();
+    forest.run(2);
+
+    forest.worker()["cluster"] = json!({"leader": ""});
+    forest.run(1);
+
+    assert!(forest.report.has_problem(Reason::JobsFailed));
+}
+
+#[test]
+fn remedy_for_failed_jobs_resets_only_to_a_sequence_and_only_on_servers_that_can() {
+    let mut forest = forest_with_failed_jobs();
+    forest.run(2);
+    assert!(!forest.remedy().contains("reset"), "{}", forest.remedy());
+
+    forest.api_level = 4;
+    forest.run(1);
+    assert!(
+        forest.remedy().contains("`nats consumer reset JOBS worker --sequence 17`"),
+        "{}",
+        forest.remedy()
+    );
 }

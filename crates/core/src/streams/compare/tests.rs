@@ -203,3 +203,26 @@ fn interest_stream_must_keep_unread_messages_unless_a_limit_removes_them() {
         assert_eq!(found.len(), usize::from(is_lost), "{limit} {last_seq}");
     }
 }
+
+#[test]
+fn restart_of_old_servers_announces_the_loss_of_failed_jobs_but_not_that_of_waiting_ones() {
+    let queue = |first_seq| {
+        let mut queue = configured_stream("JOBS", "+++", json!({"retention": "workqueue"}));
+        let mut worker = consumer("worker", "+++", 10);
+        worker.progress.as_mut().unwrap().undelivered = 90;
+        queue.consumers.push(worker);
+        queue.may_hold_failed_jobs = first_seq <= 10;
+        set_messages(&mut queue, first_seq, 100, 0);
+        queue
+    };
+    let count_regressions = |api_level, first_seq_after| {
+        let before = StreamInventory { api_level: Some(api_level), ..forest("+++", vec![queue(1)]) };
+        let plan = DataSafetyPlan::new(&before, &ServerOperation::Restart { nodes: vec!["n1".to_owned()] });
+        assert!(!plan.requires_accept_data_loss);
+        before.regressions_in(&forest("+++", vec![queue(first_seq_after)]), &plan, ELAPSED).len()
+    };
+
+    assert_eq!(count_regressions(3, 11), 0);
+    assert_eq!(count_regressions(3, 12), 1);
+    assert_eq!(count_regressions(4, 11), 1);
+}

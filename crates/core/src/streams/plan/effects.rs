@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{DataEffectKind, PlannedDataEffect, ServerOperation, placement};
+use crate::nats::quirks;
 use crate::streams::{
     InventoryConsumer, InventoryReplica, InventoryStream, PERMANENT_MESSAGES_CURE, ReplicationState,
     StreamInventory, format_count,
@@ -128,6 +129,7 @@ impl EffectPlanner<'_> {
             self.divergence(stream, in_memory),
             self.source_position(stream, own_kind),
             self.permanent_messages(stream),
+            self.failed_jobs(stream),
         ];
         let mut effects: Vec<_> =
             stream_effects.into_iter().flatten().map(|effect| to_effect(None, effect)).collect();
@@ -169,6 +171,25 @@ impl EffectPlanner<'_> {
         let loss =
             "a server that starts removes its messages with `Nats-TTL: never` that are older than max_age";
         Some((DataEffectKind::Lost, format!("{loss}; {PERMANENT_MESSAGES_CURE}")))
+    }
+
+    /// Returns the deletion of a work queue's failed jobs. It needs no consent, because any election can cause it too, and
+    /// would otherwise keep the operator from upgrading to a version that keeps them.
+    fn failed_jobs(&self, stream: &InventoryStream) -> Option<GroupEffect> {
+        let is_at_risk = stream.may_hold_failed_jobs
+            && self.inventory.api_level.is_some_and(quirks::deletes_failed_jobs)
+            && self.inventory.node_ids().count() > 1
+            && !self.split(&stream.replication).affected.is_empty();
+        if !is_at_risk {
+            return None;
+        }
+
+        let jobs = match stream.failed_jobs {
+            Some(count) => format!("at least {}", format_count(count, "job")),
+            None => "an unknown number".to_owned(),
+        };
+        let detail = format!("{jobs}, which nats-server before 2.14 deletes when a leader changes");
+        Some((DataEffectKind::FailedJobsDeleted, detail))
     }
 
     /// Returns the loss of a consumer without a durable name. Before 2.15, a peer-remove deletes it if it has any

@@ -62,6 +62,8 @@ pub enum DataEffectKind {
     Refilled,
     /// It is left without a majority of running replicas. This requires `--accept-data-loss`.
     Stranded,
+    /// The server may delete the jobs that have used up `max_deliver`, as it may at any change of a leader.
+    FailedJobsDeleted,
     /// It does not work for a time, or stays outside the forest, and keeps its data.
     Unavailable,
     /// Its configuration changes permanently.
@@ -86,6 +88,7 @@ impl DataEffectKind {
             Self::Lost => "will be lost",
             Self::Refilled => "will be refilled",
             Self::Stranded => "will be unavailable until its replicas return",
+            Self::FailedJobsDeleted => "may lose its failed jobs",
             Self::Unavailable => "will be unavailable",
             Self::Reconfigured => "will be reconfigured",
             Self::ScaledDown => "will be scaled down",

@@ -3,10 +3,11 @@
 use forest_basics::reason::Reason;
 use forest_basics::time::round_to_seconds;
 
-use super::StreamHealthInputs;
 use super::counts::MAX_MSGS;
 use super::sighting::ProblemSighting;
+use super::{RemedyFacts, StreamHealthInputs};
 use crate::nats::account::{account_of, qualify_beside};
+use crate::nats::quirks;
 use crate::streams::backlog::{BacklogReader, StuckBacklog};
 use crate::streams::{InventoryCompleteness, InventoryStream, StreamInventory, format_count};
 
@@ -34,6 +35,9 @@ pub(super) fn stuck_backlogs(
             BacklogReader::MissingConsumer => {
                 (backlog.stream.clone(), format!("{messages} waiting, but no consumer exists"))
             }
+            BacklogReader::Operator => {
+                (backlog.stream.clone(), format!("at least {}", format_count(backlog.messages, "job")))
+            }
             BacklogReader::Copy { origin } => {
                 (backlog.stream.clone(), format!("at least {messages} waiting in {origin}"))
             }
@@ -42,9 +46,25 @@ pub(super) fn stuck_backlogs(
         let mut sighting = ProblemSighting::new(backlog.reason, name, Vec::new()).with_detail(detail);
         sighting.since = inputs.time.checked_sub(backlog.waited).ok().map(round_to_seconds);
         sighting.is_explained = is_explained(inventory, backlog, others);
+        if backlog.reader == BacklogReader::Operator {
+            sighting.facts = replay_facts(inventory, &backlog.stream);
+        }
         found.push(sighting);
     }
     found
+}
+
+/// Returns the facts that say how the failed jobs of `queue` can be replayed.
+fn replay_facts(inventory: &StreamInventory, queue: &str) -> RemedyFacts {
+    let mut facts = RemedyFacts::default();
+    let Some(stream) = inventory.stream(queue) else { return facts };
+
+    facts.first_seq = stream.contents.map(|contents| contents.first_seq);
+    facts.fixed = !inventory.api_level.is_some_and(quirks::resets_consumers);
+    if let [only] = &stream.consumers[..] {
+        facts.only_consumer = Some(only.name.clone());
+    }
+    facts
 }
 
 fn is_read_by_local_copy(inventory: &StreamInventory, backlog: &StuckBacklog) -> bool {
@@ -61,7 +81,7 @@ fn is_explained(inventory: &StreamInventory, backlog: &StuckBacklog, others: &[P
 
     match &backlog.reader {
         BacklogReader::Consumer(name) => is_consumer_explained(stream, name, others),
-        BacklogReader::MissingConsumer => false,
+        BacklogReader::MissingConsumer | BacklogReader::Operator => false,
         BacklogReader::Copy { origin } => is_copy_explained(inventory, stream, origin, others),
     }
 }

@@ -27,6 +27,9 @@ pub struct StreamHealthReport {
     /// Number of nodes whose servers did not respond to the latest inventory.
     #[serde(default)]
     pub unread_nodes: u64,
+    /// A lower bound for the number of jobs in all work queues that have used up `max_deliver`.
+    #[serde(default)]
+    pub failed_jobs: u64,
     /// The lasting problems, one for each reason code, the most urgent first.
     pub problems: Vec<StreamProblem>,
     /// The reason codes of what the latest inventory shows, but has not lasted long enough to be a problem, or is
@@ -85,11 +88,15 @@ pub struct RemedyFacts {
     pub backup: Option<String>,
     /// The missing streams that it holds.
     pub backed_up: Vec<String>,
+    /// The sequence of the oldest message in a work queue with failed jobs, or `null`.
+    pub first_seq: Option<u64>,
+    /// The consumer of that queue, or `null` if it has several.
+    pub only_consumer: Option<String>,
 }
 
 impl StreamHealthReport {
     /// The reason codes of stream problems with their severities, the most urgent first.
-    pub const REASONS: [(Reason, HealthStatus); 30] = [
+    pub const REASONS: [(Reason, HealthStatus); 31] = [
         // A full store comes first, because it makes its replicated streams leaderless.
         (Reason::StoreFull, HealthStatus::Fail),
         (Reason::AccountFull, HealthStatus::Fail),
@@ -118,6 +125,7 @@ impl StreamHealthReport {
         (Reason::DeclarationDrift, HealthStatus::Warn),
         (Reason::LimitReached, HealthStatus::Warn),
         (Reason::ConsumerStuck, HealthStatus::Warn),
+        (Reason::JobsFailed, HealthStatus::Warn),
         (Reason::StreamCopyStuck, HealthStatus::Warn),
         (Reason::MqttConsumerOrphaned, HealthStatus::Warn),
         (Reason::StreamNotFaultTolerant, HealthStatus::Pass),
@@ -168,8 +176,13 @@ impl StreamProblem {
 
     /// The problems of applications on a forest that works. They are reported and make `doctor` fail, but leave the forest's
     /// status alone, so that a stopped worker cannot hold up a script that waits for a healthy forest.
-    pub const WORKLOAD_REASONS: [Reason; 4] =
-        [Reason::LimitReached, Reason::ConsumerStuck, Reason::StreamCopyStuck, Reason::MqttConsumerOrphaned];
+    pub const WORKLOAD_REASONS: [Reason; 5] = [
+        Reason::LimitReached,
+        Reason::ConsumerStuck,
+        Reason::JobsFailed,
+        Reason::StreamCopyStuck,
+        Reason::MqttConsumerOrphaned,
+    ];
 
     /// Returns whether this is only information, which requires no action.
     #[must_use]

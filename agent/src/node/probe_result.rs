@@ -26,6 +26,8 @@ pub struct ClientCounts {
     pub external: Option<u64>,
     /// The rate at which all of them send messages.
     pub messages_per_second: Option<f64>,
+    /// The clients that have read too slowly since the ingress server started.
+    pub external_slow_consumers: Option<u64>,
 }
 
 /// A message from the prober to the reconciler.
@@ -80,7 +82,7 @@ impl NodeHealthProbeResult {
         let Some(varz) = self.engine.as_ref().and_then(EngineProbeResult::own_varz) else {
             return EngineLoad::default();
         };
-        let ClientCounts { local, external, messages_per_second } = self.clients;
+        let ClientCounts { local, external, messages_per_second, .. } = self.clients;
         EngineLoad {
             cpu_percent: Some(varz.cpu),
             // One decimal place is enough for a report.
@@ -90,6 +92,12 @@ impl NodeHealthProbeResult {
             client_messages_per_second: messages_per_second.map(|rate| (rate * 10.0).round() / 10.0),
             ..EngineLoad::default()
         }
+    }
+
+    /// Returns the number of slow consumers that the engine and the ingress server have each had since they started.
+    pub fn slow_consumers(&self) -> [Option<u64>; 2] {
+        let varz = self.engine.as_ref().and_then(EngineProbeResult::own_varz);
+        [varz.map(|varz| varz.slow_consumer_stats.clients), self.clients.external_slow_consumers]
     }
 
     /// Returns the client port that the expected server reports.

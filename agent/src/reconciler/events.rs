@@ -1,12 +1,13 @@
 //! Decides which changes of a node become events. This module reads no clock and does no I/O.
 //!
 //! `/health` shows every state at once. The events, which are also logged, hold only what an operator would want to know
-//! afterwards: [`milestones`], and [`problems`] that are abnormal or that last. How long a problem may last depends on
-//! the forest's [`activity`].
+//! afterwards: [`milestones`], [`slow_consumers`], and [`problems`] that are abnormal or that last. How long a problem may
+//! last depends on the forest's [`activity`].
 
 mod activity;
 mod milestones;
 mod problems;
+mod slow_consumers;
 #[cfg(test)]
 mod tests;
 
@@ -22,7 +23,8 @@ use forest_host::supervisor::ChildProcessStatus;
 use self::activity::ForestActivityTracker;
 use self::milestones::MilestoneTracker;
 use self::problems::ProblemTracker;
-use crate::node::CheckResults;
+use self::slow_consumers::SlowConsumerTracker;
+use crate::node::{CheckResults, NodeHealthProbeResult};
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::state_machine::ReconcileStepState;
 
@@ -62,6 +64,8 @@ pub(super) struct NodeEventInputs<'a> {
     leaving: Option<&'a LeavingNode>,
     /// The counter of the signed document, which every change by an operator increases.
     document_counter: Option<u64>,
+    /// The counters of slow consumers of the engine and of the ingress server, as far as they were read.
+    slow_consumers: [Option<u64>; 2],
 }
 
 impl<'a> NodeEventInputs<'a> {
@@ -87,6 +91,7 @@ impl<'a> NodeEventInputs<'a> {
             joining: share.join_slots().iter().map(|slot| slot.node.as_str()).collect(),
             leaving: share.cluster_record().and_then(|record| record.leaving.as_ref()),
             document_counter: share.secrets.as_ref().and_then(|read| Some(read.version.as_ref()?.counter)),
+            slow_consumers: inputs.probe.map(NodeHealthProbeResult::slow_consumers).unwrap_or_default(),
         }
     }
 }
@@ -97,6 +102,7 @@ pub(super) struct NodeEventDetector {
     activity: ForestActivityTracker,
     problems: ProblemTracker,
     milestones: MilestoneTracker,
+    slow_consumers: SlowConsumerTracker,
 }
 
 impl NodeEventDetector {
@@ -112,6 +118,7 @@ impl NodeEventDetector {
         self.activity.observe(inputs, peers, now);
         let mut events = self.problems.observe(inputs, checks, &self.activity, now);
         events.extend(self.milestones.observe(inputs));
+        events.extend(self.slow_consumers.observe(inputs, now));
         events
     }
 

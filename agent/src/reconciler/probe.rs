@@ -321,7 +321,12 @@ impl NodeServerProber {
             .and(servers.external_messages)
             .map(|external| external.saturating_add(self.client_counter.messages));
         let messages_per_second = messages.and_then(|total| self.message_rate.record(total));
-        let clients = ClientCounts { local, external: servers.external_clients, messages_per_second };
+        let clients = ClientCounts {
+            local,
+            external: servers.external_clients,
+            messages_per_second,
+            external_slow_consumers: servers.external_slow_consumers,
+        };
         ProbedServers { engine, view, clients }
     }
 }

@@ -234,3 +234,16 @@ fn crash_that_no_health_check_reported_is_recorded_once() {
     assert_eq!(observe().unwrap().reason, Some(Reason::WitnessDown));
     assert_eq!(observe(), None);
 }
+
+#[test]
+fn slow_consumers_are_reported_at_once_and_then_at_most_every_five_minutes() {
+    let mut node = EventTimeline::steady();
+    node.inputs.slow_consumers = [Some(4), Some(0)];
+    assert_eq!(node.run(1, &[]), [""; 0], "they precede the agent's start");
+
+    node.inputs.slow_consumers = [Some(4), Some(1)];
+    assert_eq!(node.run(10, &[]), ["0 slow_consumer warn"]);
+
+    node.inputs.slow_consumers = [Some(1), None];
+    assert_eq!(node.run(1000, &[]), ["290 slow_consumer warn"]);
+}

@@ -6,7 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use forest_core::nats::monitor::{Connz, Routez};
+use forest_core::nats::monitor::{Accstatz, Connz, Routez};
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::system;
@@ -30,6 +30,8 @@ pub(super) struct LocalServersProbeResult {
     pub(super) external_clients: Option<u64>,
     /// Number of messages that such clients have sent since that server started, or `None` if it is unknown.
     pub(super) external_messages: Option<u64>,
+    /// Number of such clients that have read too slowly in that time, or `None` if it is unknown.
+    pub(super) external_slow_consumers: Option<u64>,
 }
 
 /// Probes the servers on this node. `engine` is the current probe of the engine.
@@ -70,18 +72,18 @@ pub(super) async fn probe(
             ),
         }
     };
-    let count_messages = async {
-        let Some(name) = &ingress else { return Some(0) };
+    let read_traffic = async {
+        let Some(name) = &ingress else { return Some(Accstatz::default()) };
         let traffic = match ingress_monitor_address(settings) {
             Some(address) => timeout(REQUEST_TIMEOUT, monitor.account_traffic(address)).await.ok()?,
             None => {
                 system::fetch_account_traffic(ingress_id.and(nats.as_ref())?, name, REQUEST_TIMEOUT).await
             }
         };
-        Some(traffic.ok()?.client_messages())
+        traffic.ok()
     };
-    let (witness_routes, (ingress_routes, connections), external_messages) =
-        tokio::join!(list_routes(nats.as_ref(), witness_id), inspect_ingress, count_messages);
+    let (witness_routes, (ingress_routes, connections), traffic) =
+        tokio::join!(list_routes(nats.as_ref(), witness_id), inspect_ingress, read_traffic);
     let ingress_clients =
         connections.map(|connz| connz.count_except(|connection| connection.authorized_user.is_empty()));
 
@@ -99,7 +101,8 @@ pub(super) async fn probe(
             complete_for,
         ),
         external_clients: if ingress.is_some() { ingress_clients } else { Some(0) },
-        external_messages,
+        external_messages: traffic.as_ref().map(Accstatz::client_messages),
+        external_slow_consumers: traffic.as_ref().map(Accstatz::slow_consumers),
     }
 }
 

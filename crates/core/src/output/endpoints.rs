@@ -139,6 +139,8 @@ pub enum EventSubject {
     PeerRemoved,
     /// Background work on the streams, such as a scheduled backup.
     Streams,
+    /// A server has disconnected clients that read too slowly.
+    SlowConsumer,
     /// An operator's command has ended. Only morpheus reports this.
     Operation,
     /// A reconcile step has acted.

@@ -40,6 +40,16 @@ pub struct Varz {
     pub max_connections: i64,
     /// Total number of messages that the server has received.
     pub in_msgs: u64,
+    /// The connections that have read too slowly since the server started.
+    pub slow_consumer_stats: SlowConsumerStats,
+}
+
+/// The `slow_consumer_stats` section of `/varz`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct SlowConsumerStats {
+    /// Number of clients. The server disconnects them, whereas a slow route can recover.
+    pub clients: u64,
 }
 
 /// The client connections of a server, from its `/varz`. The default value stands for a server that was not read.
@@ -171,6 +181,7 @@ pub struct Accstatz {
 struct AccountTraffic {
     acc: String,
     received: ReceivedMessages,
+    slow_consumers: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -185,11 +196,20 @@ impl Accstatz {
     /// Returns the number of messages that the server has received from clients and leaf nodes since it started.
     #[must_use]
     pub fn client_messages(&self) -> u64 {
-        let accounts = self.account_statz.iter().filter(|account| account.acc != "$SYS");
         let from_clients = |AccountTraffic { received, .. }: &AccountTraffic| {
             received.msgs.saturating_sub(received.routes.as_ref().map_or(0, |routes| routes.msgs))
         };
-        accounts.map(from_clients).fold(0, u64::saturating_add)
+        self.client_accounts().map(from_clients).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the number of clients and leaf nodes that have read too slowly since the server started.
+    #[must_use]
+    pub fn slow_consumers(&self) -> u64 {
+        self.client_accounts().map(|account| account.slow_consumers).fold(0, u64::saturating_add)
+    }
+
+    fn client_accounts(&self) -> impl Iterator<Item = &AccountTraffic> {
+        self.account_statz.iter().filter(|account| account.acc != "$SYS")
     }
 }
 

@@ -65,7 +65,8 @@ pub fn parse(
 }
 
 fn try_parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
-    Cli::from_arg_matches(&with_grouped_help(Cli::command()).try_get_matches_from(arguments)?)
+    let command = with_grouped_help(Cli::command(), ui::terminal::width_of(io::stdout()));
+    Cli::from_arg_matches(&command.try_get_matches_from(arguments)?)
 }
 
 /// Replaces clap's suggestion, which is based on spelling, if the unknown subcommand is a verb of another tool or the

@@ -44,7 +44,7 @@ use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
 use crate::plan::{self, Plan, Target, limits};
 use crate::ui::progress::ProgressReporter;
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
 
 pub(super) use self::flags::outdated_file_advice;
@@ -442,7 +442,7 @@ impl ChangeReport {
                 .nodes
                 .iter()
                 .map(|node| vec![node.node_id.to_string(), node.ip.clone(), node.status.to_string()]);
-            self.add_line(&render_table(&["node", "address", "status"], rows));
+            self.add_line(&Table::new(&["node", "address", "status"], rows).render());
         }
         for crash in &results.crashes {
             self.add_line(&crash.render(&self.forest_id));

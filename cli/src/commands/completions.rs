@@ -42,7 +42,7 @@ const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn run(args: &CompletionsArgs) -> CliCommandResult {
     let output = CompletionsOutput { shell: args.shell.to_string(), script: registration_script(args.shell) };
-    CliCommandResult::new(&output, &output.script)
+    CliCommandResult::new(&output, &output.script).verbatim()
 }
 
 /// Returns the script that registers morpheus as its own completer in `shell`.

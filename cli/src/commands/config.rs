@@ -17,7 +17,7 @@ use crate::config::{self, CONFIG_KEYS, CliConfig, edit, is_secret, legacy, locat
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult, print_stderr};
 
 /// The subcommands of `morpheus config` that read or edit the configuration file.
@@ -94,7 +94,7 @@ pub(super) fn run(
     let path = locate_config(config_path, env).require_path()?;
     match args {
         ConfigFileCommand::Path => {
-            Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), path.display().to_string()))
+            Ok(CliCommandResult::new(&ConfigPathOutput::new(&path), path.display().to_string()).verbatim())
         }
         ConfigFileCommand::Get { key } => get(&path, legacy::current_key(key), env),
         ConfigFileCommand::Set { key, value } => set(&path, legacy::current_key(key), value.as_deref(), env),
@@ -118,7 +118,7 @@ fn get(path: &Path, key: &str, env: &EnvironmentVariables) -> CommandResult {
     };
 
     let output = ConfigValueOutput { key, value: &entry.text, secret: is_secret(key) };
-    Ok(CliCommandResult::new(&output, &entry.text))
+    Ok(CliCommandResult::new(&output, &entry.text).verbatim())
 }
 
 fn list(path: &Path, env: &EnvironmentVariables) -> CommandResult {
@@ -130,7 +130,7 @@ fn list(path: &Path, env: &EnvironmentVariables) -> CommandResult {
     });
     let output = ConfigListOutput { path: path.display().to_string(), values: outputs.collect() };
     let rows = values.iter().map(|entry| vec![entry.name.clone(), entry.text.clone()]);
-    Ok(CliCommandResult::new(&output, render_table(&["key", "value"], rows)))
+    Ok(CliCommandResult::new(&output, Table::new(&["key", "value"], rows).render()))
 }
 
 fn set(path: &Path, key: &str, value: Option<&str>, env: &EnvironmentVariables) -> CommandResult {

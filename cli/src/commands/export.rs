@@ -86,7 +86,7 @@ impl ExportSpecArgs {
             Some(dir) => write_export(dir, spec.name.as_str(), &text, files)?,
             None => text + &list_as_comments(spec.name.as_str(), files),
         };
-        Ok(CliCommandResult::new(&spec, output.trim_end()))
+        Ok(CliCommandResult::new(&spec, output.trim_end()).verbatim())
     }
 }
 

@@ -21,7 +21,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::machines::{Provider, unmanaged_forest_error};
 use crate::observe::node_result::NodeResultStatus;
 use crate::record::ForestRecord;
-use crate::ui::table::{or_dash, render_table};
+use crate::ui::table::{Table, or_dash};
 use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Default load average per core, in percent, above which a forest counts as highly loaded.
@@ -305,7 +305,9 @@ fn render_report(report: &GrowCommandReport) -> String {
             node.error.clone().unwrap_or_default(),
         ]
     });
-    let table = render_table(&["node", "address", "health", "load %", "mem MB", "clients", ""], rows);
+    let table = Table::new(&["node", "address", "health", "load %", "mem MB", "clients", ""], rows)
+        .with_optional(&["address", "mem MB", "clients"])
+        .render();
 
     let mut text = format!(
         "{table}\n\n{} of {} reachable; {}; average memory {} MB",

@@ -10,7 +10,7 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::dispatch::{self, ForestListing};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::record::ForestLifecycleStatus;
-use crate::ui::table::{or_dash, render_table};
+use crate::ui::table::{Table, or_dash};
 use crate::ui::{CliCommandResult, CommandResult};
 
 /// The forests in the local and the configured registry.
@@ -43,9 +43,9 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> CommandResult {
         true if problem.is_some() => String::new(),
         true if !platform::is_linux() => format!("no forests yet; {REMOTE_FOREST_ADVICE}"),
         true => "no forests yet; create one with `morpheus plant local`".to_owned(),
-        false => {
-            render_table(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows)
-        }
+        false => Table::new(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows)
+            .with_optional(&["created", "size", "location", "provider"])
+            .render(),
     };
 
     let output = ListOutput { forests, error: problem.as_ref().map(CliError::to_reported) };

@@ -32,7 +32,7 @@ use crate::error::CliError;
 use crate::execute::rotation::ClientCaBundleReport;
 use crate::machines::checks::SetupCheckOutput;
 use crate::transport::logs::LogLine;
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus config schema`.
@@ -193,7 +193,7 @@ pub(super) fn run(args: &SchemaArgs) -> CommandResult {
     let rows = all_schemas().map(|named| vec![named.name.to_owned(), named.title.to_owned()]);
     Ok(CliCommandResult::new(
         &SchemaListOutput { schemas: all_schemas().collect() },
-        render_table(&["name", "describes"], rows),
+        Table::new(&["name", "describes"], rows).render(),
     ))
 }
 

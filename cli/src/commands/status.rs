@@ -26,7 +26,7 @@ use crate::machines::shutdown::ForestShutdown;
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
 use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
-use crate::ui::table::{or_dash, render_table};
+use crate::ui::table::{Table, or_dash};
 use crate::ui::{CliCommandResult, CommandResult, StdoutState, pluralize};
 
 /// Arguments of `morpheus status`.
@@ -212,7 +212,7 @@ impl StatusView<'_> {
             row.push(health.to_owned());
             row
         });
-        render_table(&header, rows)
+        Table::new(&header, rows).with_optional(&["version", "address", "host"]).render()
     }
 
     /// Returns the lines that say where clients connect.
@@ -256,8 +256,11 @@ fn label_client_access(
 fn render_shutdown(report: &StatusReport, shutdown: ForestShutdown) -> CliCommandResult {
     let label = shutdown.label();
     let rows = report.nodes.iter().map(|node| vec![node.node_id.clone(), node.ip.clone(), label.to_owned()]);
-    let text =
-        format!("{}: {label}\n{}", report.forest_id, render_table(&["node", "address", "health"], rows));
+    let text = format!(
+        "{}: {label}\n{}",
+        report.forest_id,
+        Table::new(&["node", "address", "health"], rows).render()
+    );
     CliCommandResult::new(report, text).with_error(Some(shutdown.to_error(&report.forest_id)))
 }
 

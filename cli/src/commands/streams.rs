@@ -17,8 +17,14 @@ use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::streams::stream_inventory;
 use crate::sanitize;
 use crate::ui::problems::render_problems;
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult};
+
+/// The columns that a narrow terminal does without, the least important first.
+const OPTIONAL_STREAM_COLUMNS: [&str; 6] =
+    ["storage", "other replicas", "consumers", "leader", "size", "replicas"];
+const OPTIONAL_CONSUMER_COLUMNS: [&str; 5] =
+    ["other replicas", "leader", "replicas", "delivered", "ack floor"];
 
 /// Arguments of `morpheus stream list`.
 #[derive(Debug, Args)]
@@ -53,15 +59,47 @@ impl ListStreamsArgs {
         problems.retain(|problem| {
             problem.subject == ProblemSubject::Streams || problem.status == HealthStatus::Fail
         });
-        let health = examination.streams.as_ref();
+        let view = StreamListView {
+            forest: &self.forest,
+            inventory: &inventory,
+            health: examination.streams.as_ref(),
+            with_consumers: self.consumers,
+        };
+        let mut sections = view.render();
+        sections.extend(render_problems(&problems, Timestamp::now(), cx.ui.is_verbose()));
 
+        // A script must not mistake a partial list for all streams.
         let forest = &self.forest;
-        let is_listed = inventory.completeness != InventoryCompleteness::Unknown;
+        let problem = if inventory.completeness == InventoryCompleteness::Unknown {
+            let message = format!("the streams of {forest} could not all be listed");
+            let next = format!("run `morpheus doctor {forest}`");
+            Some(CliError::new(Reason::NotHealthy, message).or_next(next))
+        } else {
+            None
+        };
+        let output = StreamsOutput { forest_id: forest, findings: &problems, inventory: &inventory };
+        Ok(CliCommandResult::new(&output, sections.join("\n\n")).with_error(problem))
+    }
+}
+
+/// Everything from which the tables of `stream list` are made.
+struct StreamListView<'a> {
+    forest: &'a str,
+    inventory: &'a StreamInventory,
+    health: Option<&'a StreamHealthReport>,
+    with_consumers: bool,
+}
+
+impl StreamListView<'_> {
+    /// Returns the paragraphs of the text.
+    fn render(&self) -> Vec<String> {
+        let Self { forest, inventory, health, with_consumers } = *self;
         let mut sections = Vec::new();
         if !inventory.streams.is_empty() {
             let rows = inventory.streams.iter().map(|stream| with_problem(stream.table_row(), health));
-            sections.push(render_table(&InventoryStream::TABLE_HEADERS, rows));
-        } else if is_listed {
+            let table = Table::new(&InventoryStream::TABLE_HEADERS, rows);
+            sections.push(table.with_optional(&OPTIONAL_STREAM_COLUMNS).render());
+        } else if inventory.completeness != InventoryCompleteness::Unknown {
             sections.push(format!("{forest} has no streams"));
         }
 
@@ -69,25 +107,15 @@ impl ListStreamsArgs {
             stream.consumers.iter().map(|consumer| with_problem(consumer.table_row(&stream.name), health))
         });
         let consumers: Vec<_> = consumers.collect();
-        if self.consumers && !consumers.is_empty() {
-            sections.push(render_table(&InventoryConsumer::TABLE_HEADERS, consumers));
+        if with_consumers && !consumers.is_empty() {
+            let table = Table::new(&InventoryConsumer::TABLE_HEADERS, consumers);
+            sections.push(table.with_optional(&OPTIONAL_CONSUMER_COLUMNS).render());
         }
 
         if let Some(gaps) = inventory.describe_gaps() {
             sections.push(format!("incomplete: {}", sanitize::line(&gaps)));
         }
-        sections.extend(render_problems(&problems, Timestamp::now(), cx.ui.is_verbose()));
-
-        // A script must not mistake a partial list for all streams.
-        let problem = if is_listed {
-            None
-        } else {
-            let message = format!("the streams of {forest} could not all be listed");
-            let next = format!("run `morpheus doctor {forest}`");
-            Some(CliError::new(Reason::NotHealthy, message).or_next(next))
-        };
-        let output = StreamsOutput { forest_id: forest, findings: &problems, inventory: &inventory };
-        Ok(CliCommandResult::new(&output, sections.join("\n\n")).with_error(problem))
+        sections
     }
 }
 
@@ -101,4 +129,56 @@ fn with_problem(mut row: [String; 10], health: Option<&StreamHealthReport>) -> V
         *state = problem.reason.to_string();
     }
     row.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use forest_core::streams::{AssignedStreams, StreamServerResponses};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::ui::terminal::assert_terminals_match_golden_file;
+
+    const NODES: [&str; 3] = ["grove-node-1", "grove-node-2", "grove-node-3"];
+
+    /// Returns the `/jsz` of any of three servers. The first leads a stream, and a work queue with 50 failed jobs.
+    fn jsz(node: &str) -> Value {
+        let peers =
+            NODES.iter().filter(|peer| **peer != node).map(|peer| json!({"name": peer, "current": true}));
+        let cluster = json!({"leader": NODES[0], "replicas": peers.collect::<Vec<_>>()});
+        let stream = |name: &str, retention: &str, messages: u64, consumer: &str| {
+            json!({
+                "name": name,
+                "cluster": cluster,
+                "config": {"retention": retention, "storage": "file", "num_replicas": 3},
+                "state": {"messages": messages, "bytes": messages * 300, "first_seq": 1, "last_seq": 120_000},
+                "consumer_detail": [{
+                    "name": consumer,
+                    "cluster": cluster,
+                    "config": {"durable_name": consumer, "max_deliver": 3, "max_ack_pending": 1000},
+                    "delivered": {"stream_seq": 120_000},
+                    "ack_floor": {"stream_seq": 119_998},
+                    "num_ack_pending": 2,
+                    "num_redelivered": 1,
+                }],
+            })
+        };
+        let streams =
+            [stream("JOBS", "workqueue", 52, "worker"), stream("ORDERS", "limits", 120_000, "billing")];
+        json!({"account_details": [{"name": "production", "stream_detail": streams}]})
+    }
+
+    #[test]
+    fn streams_and_consumers_fit_a_phone_and_a_small_window() {
+        let servers = NODES.map(|node| (node.to_owned(), serde_json::from_value(jsz(node)).unwrap()));
+        let responses = StreamServerResponses { servers: servers.into(), ..StreamServerResponses::default() };
+        let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
+        inventory.count_failed_jobs(&responses, Some(&responses));
+        let view =
+            StreamListView { forest: "grove", inventory: &inventory, health: None, with_consumers: true };
+
+        assert_terminals_match_golden_file("stream-list", || view.render().join("\n\n"));
+    }
 }

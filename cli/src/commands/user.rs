@@ -40,7 +40,7 @@ use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::{Operation, journal};
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus user`.
@@ -585,7 +585,8 @@ async fn show_user(
     }
 
     let output = UserShowOutput { details, from: clients.from.as_deref(), ca, snippets };
-    Ok(CliCommandResult::new(&output, lines.join("\n")))
+    let result = CliCommandResult::new(&output, lines.join("\n"));
+    Ok(if language.is_some() { result.verbatim() } else { result })
 }
 
 fn list_users(spec: &ForestSpec, clients: &ExternalClientSettings) -> CliCommandResult {
@@ -609,7 +610,7 @@ fn list_users(spec: &ForestSpec, clients: &ExternalClientSettings) -> CliCommand
     let allowed_from = format_networks(clients.from.as_deref());
     let text = format!(
         "{}\nclients may connect from {allowed_from}",
-        render_table(&["user", "account", "permissions"], rows)
+        Table::new(&["user", "account", "permissions"], rows).render()
     );
     CliCommandResult::new(&output, text)
 }

@@ -19,7 +19,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::sanitize;
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult};
 
 /// Arguments of `morpheus stream verify`.
@@ -125,8 +125,10 @@ fn render(report: &VerificationReport, forest: &ForestId) -> String {
     if report.streams.is_empty() {
         return format!("{forest} lists no streams");
     }
-    render_table(
+    Table::new(
         &StreamVerification::TABLE_HEADERS,
         report.streams.iter().map(|stream| stream.table_row().to_vec()),
     )
+    .with_optional(&["messages"])
+    .render()
 }

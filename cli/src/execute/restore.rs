@@ -35,7 +35,7 @@ use crate::sanitize;
 use crate::transport::rpc::RpcFileAccess;
 use crate::transport::shell_quote::quote;
 use crate::ui::progress::ProgressReporter;
-use crate::ui::table::render_short_table;
+use crate::ui::table::Table;
 use crate::ui::{format_node_list, pluralize};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -204,7 +204,7 @@ pub(super) async fn run_restore(
         let rows = streams.iter().map(|stream| {
             vec![stream.name.clone(), stream.action.label().to_owned(), describe_contents(stream, &backup)]
         });
-        lines.push(render_short_table(&["stream", "action", "contents"], rows));
+        lines.push(Table::new(&["stream", "action", "contents"], rows).render_short());
     }
     lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
     lines.extend(undo.map(|text| format!("undo:     {text}")));

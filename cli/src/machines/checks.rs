@@ -13,7 +13,7 @@ use crate::config::locate_config;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::share::registry_client::{RegistryClient, run_trial_update};
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, pluralize};
 
 /// The area that `morpheus config check` examines.
@@ -170,7 +170,7 @@ impl<'a> SetupCheckCollector<'a> {
             };
             [result.part, result.name, result.status.as_str(), detail.as_str()].map(str::to_owned).to_vec()
         });
-        let text = render_table(&["part", "check", "status", ""], rows);
+        let text = Table::new(&["part", "check", "status", ""], rows).with_key_columns(2).render();
         CliCommandResult::new(&SetupCheckOutput { status, checks: self.results }, text).with_error(problem)
     }
 }

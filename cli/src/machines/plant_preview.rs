@@ -6,7 +6,7 @@ use forest_core::node_files::agent_yaml::OperatorSection;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 
 /// The plan for an existing machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -49,7 +49,9 @@ pub fn render_machine_installs(installs: &[PlannedMachineInstall]) -> String {
             .map(str::to_owned)
             .to_vec()
     };
-    render_table(&["node", "machine", "architecture", "address", "store"], installs.iter().map(row))
+    Table::new(&["node", "machine", "architecture", "address", "store"], installs.iter().map(row))
+        .with_optional(&["architecture"])
+        .render()
 }
 
 /// The cloud resources that `plant` would create.

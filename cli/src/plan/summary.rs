@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::client_effects::ClientEffects;
 use crate::machines::plant_preview::{CloudServerOffer, NetAndGrossPrice, PlannedMachineInstall};
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{pluralize, warnings};
 
 /// The kind of a planned change.
@@ -229,7 +229,7 @@ impl PlanSummary {
         if self.changes.is_empty() {
             lines.push(format!("no changes to forest {forest}"));
         } else {
-            let table = render_table(&["action", "subject", "detail"], rows);
+            let table = Table::new(&["action", "subject", "detail"], rows).with_key_columns(2).render();
             lines.push(format!("plan for forest {forest}:\n{table}"));
         }
         for (action, count) in counts.into_iter().filter(|(_, count)| *count > max_list_len()) {

@@ -8,6 +8,7 @@ pub(crate) mod problems;
 pub mod progress;
 pub(crate) mod suggestions;
 pub(crate) mod table;
+pub(crate) mod terminal;
 pub(crate) mod warnings;
 pub(crate) mod wrap;
 
@@ -49,6 +50,8 @@ pub struct CliCommandResult {
     pub error: Option<CliError>,
     /// Whether to print JSON even if it was not requested.
     always_json: bool,
+    /// Whether the text is a file or a value, which must not be wrapped.
+    is_verbatim: bool,
     /// The exit code of a program that ran for the operator, with which morpheus exits too.
     child_exit_code: Option<u8>,
 }
@@ -72,6 +75,11 @@ impl CliCommandResult {
 
     pub fn with_error(self, error: Option<CliError>) -> Self {
         Self { error, ..self }
+    }
+
+    /// Keeps the lines of the text as they are, however narrow the terminal is.
+    pub fn verbatim(self) -> Self {
+        Self { is_verbatim: true, ..self }
     }
 
     /// If `always_json` is set, the result is printed as JSON even if that was not requested.
@@ -325,7 +333,8 @@ impl Ui {
 
     /// Returns the text of a command's result, wrapped and coloured for stdout.
     fn render_text(&self, output: &CliCommandResult) -> String {
-        let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
+        let text = self.prepare_text(&output.text);
+        let text = if output.is_verbatim { text } else { wrap::fit_to(io::stdout(), text) };
         if self.stdout_has_colour { colour::colourize_statuses(&text) } else { text }
     }
 
@@ -336,6 +345,7 @@ impl Ui {
         }
         let text = self.render_text(output);
         let error = output.error.as_ref().map(|error| format!("\n{}", self.render_error(error)));
+        let error = error.map(|error| wrap::fit_to(io::stdout(), error));
         let clear = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
         print_stdout(&format!("{clear}{text}{}", error.unwrap_or_default()))
     }

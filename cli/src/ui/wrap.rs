@@ -1,8 +1,10 @@
-//! Wraps messages to the width of the terminal. A command is never broken, so that it can be pasted.
+//! Wraps text at spaces. A command is never broken, so that it can be pasted.
 
 use std::os::fd::AsFd;
 
-/// The labels of the lines that are prose. Any other line may be a table, a file or code, and is left as it is.
+use super::terminal;
+
+/// The labels of the lines that are known to be sentences.
 const PROSE_LABELS: [&str; 14] = [
     "error",
     "warning",
@@ -19,58 +21,105 @@ const PROSE_LABELS: [&str; 14] = [
     "sync",
     "dry run",
 ];
-/// The narrowest terminal to which text is wrapped. A serial console reports a width of 0.
-const MIN_WIDTH: u16 = 30;
+/// The programs that mark a line as a command if it names them without backticks.
+const PROGRAMS: [&str; 8] =
+    ["morpheus", "forest-agent", "nats", "nats-server", "sudo", "ssh", "curl", "export"];
+/// The length of the longest label below whose text a line continues.
+const MAX_LABEL_LEN: usize = 10;
+/// The length of the longest label that can precede a command.
+const MAX_COMMAND_LABEL_LEN: usize = 20;
+/// The further indentation of the continuation of a line that has no label.
+const CONTINUATION_INDENT: usize = 2;
 
-/// Wraps `text` if `stream` is a terminal. A pipe gets whole lines, so that they can be searched.
+/// Wraps `text` if `stream` is a terminal. With `-v`, which shows files and whole tables, only labelled lines are wrapped.
 pub(super) fn fit_to(stream: impl AsFd, text: String) -> String {
-    match rustix::termios::tcgetwinsize(stream) {
-        Ok(size) if size.ws_col >= MIN_WIDTH => wrap(&text, size.ws_col.into()),
-        _ => text,
+    match terminal::width_of(stream) {
+        Some(width) if terminal::fits_everything() => wrap(&text, width),
+        Some(width) => wrap_lines(&text, width, has_prose_label),
+        None => text,
     }
 }
 
-/// Wraps the prose in `text` at `width` characters, and indents each continuation to the start of its sentence.
+/// Wraps each line of `text` at `width` characters. The continuation of a labelled line starts below its sentence.
 pub(crate) fn wrap(text: &str, width: usize) -> String {
-    text.split('\n')
-        .map(|line| wrap_line(line, width).unwrap_or_else(|| line.to_owned()))
-        .collect::<Vec<_>>()
-        .join("\n")
+    wrap_lines(text, width, |_| true)
 }
 
-fn wrap_line(line: &str, width: usize) -> Option<String> {
-    let (label, rest) =
-        line.split_once(": ").filter(|(label, _)| PROSE_LABELS.contains(&label.trim_start()))?;
-    let sentence = rest.trim_start();
-    let program = sentence.split(' ').next()?;
-    if matches!(label, "next" | "clients")
-        && ["morpheus", "forest-agent", "sudo", "nats", "ssh"].iter().any(|name| program.ends_with(name))
-    {
-        return None;
-    }
+fn wrap_lines(text: &str, width: usize, is_selected: impl Fn(&str) -> bool) -> String {
+    let wrap_line = |line: &str| {
+        if line.chars().count() <= width || !is_selected(line) || is_command(line) {
+            return line.to_owned();
+        }
+        if let Some((label, sentence)) = split_label(line) {
+            return wrap_after(label, sentence, label.len(), width);
+        }
 
-    let indent = line.len() - sentence.len();
-    let mut wrapped = line[..indent].to_owned();
-    let mut column = indent;
+        let sentence = line.trim_start();
+        let margin = &line[..line.len() - sentence.len()];
+        wrap_after(margin, sentence, margin.len() + CONTINUATION_INDENT, width)
+    };
+    text.split('\n').map(wrap_line).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns `prefix` followed by `sentence`, whose further lines are indented by `indent` spaces. A line exceeds `width` only
+/// if a single word or a command in backticks does.
+pub(crate) fn wrap_after(prefix: &str, sentence: &str, indent: usize, width: usize) -> String {
     let mut is_in_command = false;
     let words = sentence.split(|character| {
         is_in_command ^= character == '`';
         character == ' ' && !is_in_command
     });
 
-    for word in words {
+    let mut wrapped = prefix.to_owned();
+    let mut column = prefix.chars().count();
+    for (position, word) in words.enumerate() {
         let length = word.chars().count();
-        if column > indent && column + 1 + length > width {
-            wrapped.push_str(&format!("\n{:indent$}", ""));
+        if position > 0 && length > 0 && column + 1 + length > width {
+            wrapped.truncate(wrapped.trim_end().len());
             column = indent;
-        } else if column > indent {
+            wrapped.push_str(&format!("\n{:column$}", ""));
+        } else if position > 0 {
             wrapped.push(' ');
             column += 1;
         }
         wrapped.push_str(word);
         column += length;
     }
-    Some(wrapped)
+    wrapped
+}
+
+fn has_prose_label(line: &str) -> bool {
+    line.split_once(": ").is_some_and(|(label, _)| PROSE_LABELS.contains(&label.trim_start()))
+}
+
+/// Splits a line into its label, with the spaces around it, and its sentence.
+fn split_label(line: &str) -> Option<(&str, &str)> {
+    let (label, rest) = line.trim_start().split_once(": ")?;
+    if label.len() > MAX_LABEL_LEN || !label.chars().all(|c| c.is_ascii_lowercase() || c == ' ') {
+        return None;
+    }
+
+    let sentence = rest.trim_start();
+    Some((&line[..line.len() - sentence.len()], sentence))
+}
+
+/// Returns whether `line` is a command, apart from a label such as `next:`, `try:` or `to resume:`.
+fn is_command(line: &str) -> bool {
+    let starts_with_program = |text: &str| {
+        let mut words = text.split_whitespace();
+        let program = words.next().and_then(|path| path.rsplit('/').next());
+        program.is_some_and(|program| PROGRAMS.contains(&program))
+    };
+
+    match line.split_once(": ") {
+        Some((label, _)) if matches!(label.trim_start(), "error" | "warning" | "note") => false,
+        // A longer text before the colon is the start of a sentence, such as that of an event.
+        Some((label, rest)) => {
+            starts_with_program(line)
+                || (label.trim_start().len() <= MAX_COMMAND_LABEL_LEN && starts_with_program(rest))
+        }
+        None => starts_with_program(line),
+    }
 }
 
 #[cfg(test)]
@@ -78,14 +127,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prose_is_wrapped_but_neither_a_command_nor_a_file() {
+    fn sentence_continues_below_its_start_and_keeps_a_command_in_one_piece() {
         assert_eq!(
             wrap("note: first run `morpheus node repair grove`, and then wait for it", 24),
             "note: first run\n      `morpheus node repair grove`,\n      and then wait for\n      it"
         );
-        for line in
-            ["next: ./morpheus node repair grove --cancel", "description: the orders of all our shops"]
-        {
+    }
+
+    #[test]
+    fn line_without_a_label_continues_with_an_indentation() {
+        assert_eq!(wrap("  ORDERS: moves off node-1 first", 24), "  ORDERS: moves off\n    node-1 first");
+    }
+
+    #[test]
+    fn event_that_names_a_program_is_wrapped() {
+        assert_eq!(
+            wrap("2027-01-04T16:21:35Z  n1  agent info: forest-agent 0.1.0 started", 45),
+            "2027-01-04T16:21:35Z  n1  agent info:\n  forest-agent 0.1.0 started"
+        );
+    }
+
+    #[test]
+    fn line_that_is_a_command_is_not_wrapped() {
+        for line in [
+            "next: ./morpheus node repair grove --cancel",
+            "to resume: morpheus node repair grove",
+            "      sudo forest-agent restart --wait",
+        ] {
             assert_eq!(wrap(line, 24), line);
         }
     }

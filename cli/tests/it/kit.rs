@@ -7,6 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+use rustix::termios::{Winsize, tcsetwinsize};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -172,12 +173,23 @@ pub(crate) fn kill_and_reap(mut child: Child) {
 }
 
 /// Runs `command` at a terminal and types `answer`. Returns the exit code and what the terminal showed.
-pub(crate) fn run_at_terminal(mut command: Command, answer: &str) -> (Option<i32>, String) {
+pub(crate) fn run_at_terminal(command: Command, answer: &str) -> (Option<i32>, String) {
+    run_at_terminal_of_width(command, 0, answer)
+}
+
+/// Like [`run_at_terminal`], at a terminal with this number of `columns`. With 0, its width is unknown.
+pub(crate) fn run_at_terminal_of_width(
+    mut command: Command,
+    columns: u16,
+    answer: &str,
+) -> (Option<i32>, String) {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let mut controller = File::from(openpt(flags).expect("failed to open a pseudoterminal"));
     unlockpt(&controller).expect("failed to unlock the pseudoterminal");
     let terminal =
         ioctl_tiocgptpeer(&controller, flags).expect("failed to open the child's side of the pseudoterminal");
+    let size = Winsize { ws_row: 0, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+    tcsetwinsize(&terminal, size).expect("failed to set the size of the pseudoterminal");
     let copy = || terminal.try_clone().expect("failed to clone a file descriptor");
     let mut child =
         command.stdin(copy()).stdout(copy()).stderr(copy()).spawn().expect("failed to start morpheus");

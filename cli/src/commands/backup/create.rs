@@ -29,7 +29,7 @@ use crate::share::bucket;
 use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
-use crate::ui::table::render_short_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus backup create`.
@@ -181,7 +181,11 @@ fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_
 
     let mut lines = vec![format!("created backup {} with {}", backup.id, pluralize(streams.len(), "stream"))];
     if !streams.is_empty() {
-        lines.push(render_short_table(&["stream", "messages", "consumers", "size", "new", "result"], rows));
+        lines.push(
+            Table::new(&["stream", "messages", "consumers", "size", "new", "result"], rows)
+                .with_optional(&["new", "consumers", "size"])
+                .render_short(),
+        );
     }
     lines.push(format!("\npath:     {path}"));
     lines.push(format!("note:     {}", operator_key::backup_key_notice(cx.config_path, cx.env)));

@@ -23,7 +23,7 @@ use crate::observe::backup::instances::InstancePeriods;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust, operator_identity};
 use crate::sanitize;
-use crate::ui::table::render_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus backup list`.
@@ -187,7 +187,7 @@ fn render_backups(backups: &[BackupSummary], missing_files: &BTreeMap<String, Ve
         }
         row
     });
-    render_table(&header, rows)
+    Table::new(&header, rows).with_optional(&["new", "messages", "size", "streams", "kind"]).render()
 }
 
 fn table_row(backup: &BackupSummary, lacks_files: bool) -> Vec<String> {

@@ -32,7 +32,7 @@ use crate::machines::context::CliCommandContext;
 use crate::observe::backup::{BackupContentArgs, BackupForestArg, LATEST, OpenedBackup};
 use crate::record::artifacts::NodeBinaryKind;
 use crate::transport::rpc::{self, RpcFileAccess};
-use crate::ui::table::render_short_table;
+use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult, pluralize};
 
 /// Arguments of `morpheus backup verify`.
@@ -219,7 +219,11 @@ impl VerifyBackupArgs {
         let mut lines =
             vec![format!("backup {id}: {sound} of {} {outcome}", pluralize(streams.len(), "stream"))];
         if !streams.is_empty() {
-            lines.push(render_short_table(&["stream", "messages", "consumers", "result"], rows));
+            lines.push(
+                Table::new(&["stream", "messages", "consumers", "result"], rows)
+                    .with_optional(&["consumers", "messages"])
+                    .render_short(),
+            );
         }
         lines.extend(opened.author_note().map(|note| format!("note:     {note}")));
         lines.extend(omission_lines(backup));

@@ -13,12 +13,11 @@ use super::*;
 use crate::commands::doctor;
 use crate::commands::status::StatusView;
 use crate::commands::status::report::StatusReport;
-use crate::golden::assert_text_matches_golden_file;
 use crate::transport::probe::samples::{
     NOW, fail_engine, healthy_probe, kill_node, mark_unreachable_on_peers, node, report_mut, set_check,
 };
 use crate::transport::probe::{NodeProbeError, liveness};
-use crate::ui::wrap::wrap;
+use crate::ui::terminal::assert_terminals_match_golden_file;
 
 /// Returns the state of an ssh forest whose machines morpheus cannot start.
 pub(super) fn state(probes: &[NodeProbeResult]) -> ForestState<'_> {
@@ -468,7 +467,7 @@ fn streams_are_not_called_available_at_any_stage_of_losing_one() {
 }
 
 #[test]
-fn status_and_doctor_explain_the_most_common_faults_in_80_columns() {
+fn status_and_doctor_explain_the_most_common_faults_on_a_phone_and_in_a_small_window() {
     let dead_node = vec![
         stream_problem(Reason::StreamOffline, "LOGS", &[2]),
         stream_problem(Reason::StreamReplicaDown, "ORDERS", &[2]),
@@ -518,13 +517,14 @@ fn status_and_doctor_explain_the_most_common_faults_in_80_columns() {
 
         let report = StatusReport::new(&state, &diagnosis, &probes);
         let status = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes: &probes };
-        let text = format!(
-            "$ morpheus status grove\n{}\n\n$ morpheus doctor grove\n{}\n",
-            status.render(Vec::new(), false),
-            doctor::render(&state, &diagnosis, &[], false),
-        );
-        assert_eq!(diagnosis.problems.len(), 1, "{text}");
-        assert_text_matches_golden_file(&format!("fault-{name}.txt"), &wrap(&text, 80));
+        assert_eq!(diagnosis.problems.len(), 1, "{diagnosis:#?}");
+        assert_terminals_match_golden_file(&format!("fault-{name}"), || {
+            format!(
+                "$ morpheus status grove\n{}\n\n$ morpheus doctor grove\n{}",
+                status.render(Vec::new(), false),
+                doctor::render(&state, &diagnosis, &[], false),
+            )
+        });
     }
 }
 

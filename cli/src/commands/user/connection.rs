@@ -132,7 +132,7 @@ impl ConnectionDetails {
             lines.push(format!("password: {} (secret; for MQTT, with the user name {name})", path.display()));
         }
         if let Some(path) = &self.leaf_config_file {
-            lines.push(format!("leaf:     nats-server -c {} (secret; contains the key)", path.display()));
+            lines.push(format!("leaf:     `nats-server -c {}` (secret; contains the key)", path.display()));
         }
         lines.join("\n")
     }

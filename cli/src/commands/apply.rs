@@ -289,7 +289,7 @@ impl ApplyOperation<'_> {
         let generated = users_without_key(&change.target.document);
         if !generated.is_empty() {
             change.target.summary.notes.push(format!(
-                "only this machine gets the generated keys of {}; in CI, give each user `keys` or a `password` instead",
+                "only this machine gets the keys of {}; in CI, give each user `keys` or a `password`",
                 format_name_list(&generated)
             ));
         }

@@ -284,7 +284,9 @@ impl<'a> Change<'a> {
             return Ok(report);
         }
 
-        for warning in &summary.warnings {
+        for warning in
+            summary.warnings.iter().filter(|warning| summary.precondition.as_ref() != Some(warning))
+        {
             warnings::remember(warning);
         }
         if self.executor.is_new {
@@ -334,7 +336,7 @@ impl ChangeReport {
         let mut report = Self {
             forest_id: forest.clone(),
             result: if has_changes { ChangeResult::Planned } else { ChangeResult::Unchanged },
-            text: plan.render(forest.as_str()),
+            text: plan.render(forest.as_str(), ui.is_verbose()),
             plan,
             results: ExecutionResults::default(),
             cost: None,

@@ -52,8 +52,8 @@ pub fn backup_key_notice(config_path: Option<&Path>, env: &EnvironmentVariables)
         (None, None) => format!("{CONFIG_KEY} in config.yaml"),
     };
     format!(
-        "backups are encrypted, and cannot be read without an operator key or a key of backup.recipients; yours is \
-         {place}, so keep a copy of it away from this machine"
+        "backups cannot be read without an operator key or a key of backup.recipients; keep a copy of yours, {place}, away \
+         from this machine"
     )
 }
 

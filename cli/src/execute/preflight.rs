@@ -300,6 +300,7 @@ fn require_planned_stores(start: &NodeStart, quote: &MachineQuote) -> Result<(),
 /// Adds each new node's machine and the price to the plan.
 fn describe_machines(quote: &MachineQuote, summary: &mut PlanSummary) {
     summary.notes.extend_from_slice(&quote.notes);
+    summary.routine_notes.extend_from_slice(&quote.routine_notes);
     summary.machines.clone_from(&quote.installs);
     summary.machine_details =
         if quote.installs.is_empty() { None } else { Some(render_machine_installs(&quote.installs)) };

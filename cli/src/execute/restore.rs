@@ -55,8 +55,8 @@ pub(super) async fn check_restore(
     }
     require_files(&backup).map_err(|error| advise_on_damage(executor, error, restore, &backup))?;
 
-    summary.notes.push(format!("the streams come from backup {}", restore.reference));
-    summary.notes.extend(backup.author_note());
+    let author = backup.author_note().map(|note| format!("; {note}")).unwrap_or_default();
+    summary.notes.push(format!("the streams come from backup {}{author}", restore.reference));
     if backup.manifest.backup.during_restore {
         summary.warnings.push("the backup is of a partly restored forest, and may lack streams".to_owned());
     }

@@ -466,6 +466,8 @@ pub(crate) struct MachineQuote {
     /// The cloud resources of the order's nodes, and their description for a dry run.
     pub(crate) cloud: Option<CloudPlantPreview>,
     pub(crate) notes: Vec<String>,
+    /// The notes that a plan shows only with `--verbose`.
+    pub(crate) routine_notes: Vec<String>,
 }
 
 impl MachineQuote {

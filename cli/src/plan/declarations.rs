@@ -15,7 +15,7 @@ use forest_core::streams::{NIMSFOREST_STREAMS, format_name_list};
 
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
-use crate::plan::summary::ChangeAction;
+use crate::plan::summary::{ChangeAction, ChangeTopic};
 use crate::plan::task::Task;
 use crate::plan::{Operation, Planner, Target, journal};
 use crate::record::deployment::{self, SignedBinaries};
@@ -179,7 +179,9 @@ impl Planner<'_> {
         }
         self.describe_spec_changes(removed, compared);
         for change in &mut self.plan.summary.changes[known_changes..] {
-            change.is_routine = matches!(change.action, ChangeAction::Add | ChangeAction::Remove);
+            if matches!(change.action, ChangeAction::Add | ChangeAction::Remove) {
+                change.topic = ChangeTopic::Declaration;
+            }
         }
         self.warn_of_pitfalls();
 
@@ -190,7 +192,8 @@ impl Planner<'_> {
         let has_subject =
             !removed.is_empty() || self.target.document.spec.declared_streams().next().is_some();
         if has_subject && self.target.is_planting() {
-            self.note("the streams are checked on the first node, before any of them is created");
+            let note = "the streams are checked on the first node, before any of them is created";
+            self.plan.summary.routine_notes.push(note.to_owned());
         }
 
         let unavailable =

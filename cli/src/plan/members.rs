@@ -13,7 +13,8 @@ use crate::args::nth_node_id;
 use crate::error::CliError;
 use crate::machines::{NodeMachine, unwiped_disk_note};
 use crate::observe::state::{ObservedForest, ObservedNode};
-use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::overview::NEW_NODE;
+use crate::plan::summary::{ChangeAction, ChangeTopic, PlannedChange};
 use crate::plan::{NodeRemoval, NodeStart, Operation, Planner, Target};
 use crate::record::node_number;
 use crate::ui::format_node_list;
@@ -204,12 +205,14 @@ impl Planner<'_> {
         };
         let emptied: Vec<NodeId> = nodes.iter().filter(has_lost_store).cloned().collect();
         for node in &nodes {
-            let (action, detail) = match (emptied.contains(node), joining.contains(node)) {
-                (true, _) => (ChangeAction::Start, "with an empty store, because its own is gone"),
-                (false, true) => (ChangeAction::Add, "a new node"),
-                (false, false) => (ChangeAction::Start, "with its store"),
+            let start = |detail| PlannedChange::new(ChangeAction::Start, node.as_str(), detail);
+            let change = match (emptied.contains(node), joining.contains(node)) {
+                (true, _) => start("with an empty store, because its own is gone"),
+                (false, true) => PlannedChange::new(ChangeAction::Add, node.as_str(), NEW_NODE)
+                    .with_topic(ChangeTopic::Node),
+                (false, false) => start("with its store"),
             };
-            self.describe(action, node.as_str(), detail);
+            self.plan.summary.changes.push(change);
         }
 
         let successors: Vec<NodeId> =

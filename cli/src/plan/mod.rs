@@ -25,6 +25,7 @@ pub(crate) mod majority;
 pub(crate) mod members;
 mod open_webhooks;
 mod operation;
+mod overview;
 mod ports;
 mod repair;
 pub(crate) mod rescue;

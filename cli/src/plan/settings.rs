@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::clients::supplied_certificate::is_self_signed;
 use crate::error::CliError;
 use crate::observe::state::{ObservedForest, awaits_restart};
-use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::summary::{ChangeAction, ChangeTopic, PlannedChange};
 use crate::plan::{Operation, Planner, SettingsChange, Target, limits};
 use crate::ui::{format_node_list, pluralize};
 
@@ -82,13 +82,15 @@ impl Planner<'_> {
 
         for difference in &differences {
             let mut change = describe_difference(difference);
-            if let Some(effect) = difference.account_effect(before)
-                && !self.target.is_planting()
-            {
+            if self.target.is_planting() {
+                change = describe_first_value(difference).unwrap_or(change);
+            } else if let Some(effect) = difference.account_effect(before) {
                 change.detail = format!("{} ({})", change.detail, effect.label());
             }
             self.plan.summary.changes.push(change);
         }
+        let is_scheduled = after.backup.as_ref().is_some_and(|backup| backup.every.is_some());
+        self.plan.summary.plants_without_backups = self.target.is_planting() && !is_scheduled;
         self.describe_users();
         self.describe_ports();
         self.describe_acme_terms();
@@ -328,10 +330,24 @@ fn summarize_certificates(pem: &str) -> String {
     format!("{count} (digest {})", Sha256::digest(pem).hex_prefix(8))
 }
 
-pub(super) fn describe_difference(
-    SpecDifference { key, kind, before, after }: &SpecDifference,
-) -> PlannedChange {
-    let unset = match key.as_str() {
+/// Returns the change that gives a new forest a value which it did not have, or `None` for any other `difference`.
+fn describe_first_value(difference: &SpecDifference) -> Option<PlannedChange> {
+    let SpecDifference { key, kind, before: None, after: Some(value) } = difference else { return None };
+    let change = match kind {
+        SpecDifferenceKind::Account => describe_difference(difference).with_topic(ChangeTopic::Account),
+        SpecDifferenceKind::User => describe_difference(difference).with_topic(ChangeTopic::User),
+        SpecDifferenceKind::Port => describe_difference(difference),
+        SpecDifferenceKind::Setting => {
+            PlannedChange::new(ChangeAction::Add, key, format_setting(key, Some(value)))
+                .with_topic(ChangeTopic::Setting)
+        }
+    };
+    Some(change)
+}
+
+/// Formats the `value` of the spec's `key`, or what applies without one.
+fn format_setting(key: &str, value: Option<&Value>) -> String {
+    let unset = match key {
         "backup.every" => "(no scheduled backups)",
         "notify.url" | "notify.heartbeat_url" => "(none)",
         "backup.to" => "(the share)",
@@ -341,15 +357,20 @@ pub(super) fn describe_difference(
         _ => "(default)",
     };
 
-    let text = |value: Option<&Value>| match value.and_then(Value::as_str).and_then(NotifySpec::origin_of) {
+    match value.and_then(Value::as_str).and_then(NotifySpec::origin_of) {
         // The path of a webhook is its password.
         Some(origin) if key.starts_with("notify.") => format!("{origin}/…"),
         _ if key == "acme.roots" => {
             value.and_then(Value::as_str).map_or_else(|| unset.to_owned(), summarize_certificates)
         }
         _ => value.map_or_else(|| unset.to_owned(), format_value),
-    };
+    }
+}
 
+pub(super) fn describe_difference(
+    SpecDifference { key, kind, before, after }: &SpecDifference,
+) -> PlannedChange {
+    let text = |value| format_setting(key, value);
     match (kind, before.as_ref(), after.as_ref()) {
         (SpecDifferenceKind::User | SpecDifferenceKind::Port, None, after) => {
             PlannedChange::new(ChangeAction::Add, key, text(after))

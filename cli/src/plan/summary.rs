@@ -1,12 +1,13 @@
 //! The description of a plan, as text and as JSON. Every command that changes a forest shows it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::streams::{DataSafetyPlan, format_short_name_list, max_list_len};
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::client_effects::ClientEffects;
+use super::overview::NewForestOverview;
 use crate::machines::plant_preview::{CloudServerOffer, NetAndGrossPrice, PlannedMachineInstall};
 use crate::ui::table::Table;
 use crate::ui::{pluralize, warnings};
@@ -63,17 +64,44 @@ pub(crate) struct PlannedChange {
     pub(crate) detail: String,
     /// Whether the plan is refused without `--prune` because of this change.
     pub(crate) requires_prune: bool,
-    /// Whether the change adds or removes a stream, a bucket or a consumer, so that a long plan may just count it. The
-    /// effects on streams name every removal that loses data.
     #[serde(skip)]
-    pub(crate) is_routine: bool,
+    pub(crate) topic: ChangeTopic,
+}
+
+/// The kind of a change's subject, by which a plan may summarize it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChangeTopic {
+    /// A new node.
+    Node,
+    /// A variable whose value is uploaded.
+    Variable,
+    /// A new account.
+    Account,
+    /// A new user.
+    User,
+    /// A stream, a bucket or a consumer that is added or removed. The effects on streams name every removal that loses data.
+    Declaration,
+    /// A key of the spec with a plain value.
+    Setting,
+    /// Anything else, which always gets its own row.
+    Other,
 }
 
 impl PlannedChange {
     /// Creates a change, which requires `--prune` if it is a removal.
     pub(crate) fn new(action: ChangeAction, subject: impl Into<String>, detail: impl Into<String>) -> Self {
         let requires_prune = action == ChangeAction::Remove;
-        Self { action, subject: subject.into(), detail: detail.into(), requires_prune, is_routine: false }
+        Self {
+            action,
+            subject: subject.into(),
+            detail: detail.into(),
+            requires_prune,
+            topic: ChangeTopic::Other,
+        }
+    }
+
+    pub(crate) fn with_topic(self, topic: ChangeTopic) -> Self {
+        Self { topic, ..self }
     }
 
     /// Creates a change to the variable `name`.
@@ -88,6 +116,7 @@ impl PlannedChange {
             name,
             "its value is uploaded, sealed to the nodes and the operators",
         )
+        .with_topic(ChangeTopic::Variable)
     }
 }
 
@@ -150,8 +179,17 @@ pub(crate) struct PlanSummary {
     pub(crate) clients: Option<ClientEffects>,
     /// Remarks for people, which may change in any release.
     pub(crate) notes: Vec<String>,
+    /// Remarks that concern neither data, money, exposure nor clients. The text has them only with `--verbose`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) routine_notes: Vec<String>,
     /// The risks and probable mistakes, for people. They may change in any release.
     pub(crate) warnings: Vec<String>,
+    /// The one of the `warnings` that must hold before the command starts, so that it is not repeated at the end.
+    #[serde(skip)]
+    pub(crate) precondition: Option<String>,
+    /// Whether the plan creates a forest that takes no scheduled backups.
+    #[serde(skip)]
+    pub(crate) plants_without_backups: bool,
     /// Whether a check has to wait for the confirmation, after which the plan must be made again.
     #[serde(skip)]
     pub(crate) has_deferred_checks: bool,
@@ -210,34 +248,23 @@ impl PlanSummary {
         format_short_name_list(&changes.collect::<Vec<_>>())
     }
 
-    /// Renders the plan for the forest with this name.
-    pub(crate) fn render(&self, forest: &str) -> String {
-        let mut counts = BTreeMap::<String, usize>::new();
-        let mut rows = Vec::new();
-        for change in &self.changes {
-            if change.is_routine {
-                let count = counts.entry(change.action.to_string()).or_default();
-                *count += 1;
-                if *count > max_list_len() {
-                    continue;
-                }
-            }
-            rows.push(vec![change.action.to_string(), change.subject.clone(), change.detail.clone()]);
-        }
-
+    /// Renders the plan for the forest with this name. Unless it `is_verbose`, a new forest is summarized, and routine notes
+    /// are left out.
+    pub(crate) fn render(&self, forest: &str, is_verbose: bool) -> String {
+        let price = self.new_servers.as_ref().map(PlannedServerOrder::render);
         let mut lines = Vec::new();
         if self.changes.is_empty() {
             lines.push(format!("no changes to forest {forest}"));
+        } else if self.has_any(&[ChangeAction::Plant]) && !is_verbose {
+            let overview = NewForestOverview::new(self);
+            lines.extend(overview.render(forest, price));
+            lines.extend(render_changes(overview.other_changes()));
         } else {
-            let table = Table::new(&["action", "subject", "detail"], rows).with_key_columns(2).render();
-            lines.push(format!("plan for forest {forest}:\n{table}"));
-        }
-        for (action, count) in counts.into_iter().filter(|(_, count)| *count > max_list_len()) {
-            let rest = count - max_list_len();
-            lines.push(format!("and {rest} more streams, buckets or consumers to {action}, which -v lists"));
+            lines.push(format!("plan for forest {forest}:"));
+            lines.extend(render_changes(&self.changes));
+            lines.extend(price);
         }
 
-        lines.extend(self.new_servers.as_ref().map(PlannedServerOrder::render));
         // These actions interrupt streams by their nature, so the plan must not say that none goes offline.
         let interrupts = self.has_any(&[ChangeAction::Stop, ChangeAction::Move]);
         let has_unlisted_effects = interrupts || self.resumes_rescue;
@@ -247,14 +274,21 @@ impl PlanSummary {
             lines.push(streams.render_summary(max_list_len()));
         }
         lines.extend(self.clients.as_ref().and_then(ClientEffects::render));
+        if is_verbose {
+            lines.extend(self.routine_notes.iter().map(|note| label_note(note)));
+        }
         lines.extend(self.remarks());
         lines.join("\n")
     }
 
-    /// Returns the lines of the notes and the warnings.
+    /// Returns the lines of the notes and the warnings. Several checks can make the same remark, which is shown once.
     pub(crate) fn remarks(&self) -> Vec<String> {
-        let notes = self.notes.iter().map(|note| format!("note:     {note}"));
-        notes.chain(self.warnings.iter().map(|warning| warnings::label(warning))).collect()
+        let notes = self.notes.iter().map(|note| label_note(note));
+        let mut lines: Vec<_> =
+            notes.chain(self.warnings.iter().map(|warning| warnings::label(warning))).collect();
+        let mut seen = BTreeSet::new();
+        lines.retain(|line| seen.insert(line.clone()));
+        lines
     }
 
     /// Returns the files that new machines get, each below a heading. Cloud servers differ only in their node IDs.
@@ -268,4 +302,34 @@ impl PlanSummary {
         });
         configs.chain(self.user_data.clone())
     }
+}
+
+fn label_note(note: &str) -> String {
+    format!("note:     {note}")
+}
+
+/// Returns the table of `changes`, if there are any, and lines that count the declarations which would make it too long.
+fn render_changes<'a>(changes: impl IntoIterator<Item = &'a PlannedChange>) -> Vec<String> {
+    let mut counts = BTreeMap::<String, usize>::new();
+    let mut rows = Vec::new();
+    for change in changes {
+        if change.topic == ChangeTopic::Declaration {
+            let count = counts.entry(change.action.to_string()).or_default();
+            *count += 1;
+            if *count > max_list_len() {
+                continue;
+            }
+        }
+        rows.push(vec![change.action.to_string(), change.subject.clone(), change.detail.clone()]);
+    }
+
+    let mut lines = Vec::new();
+    if !rows.is_empty() {
+        lines.push(Table::new(&["action", "subject", "detail"], rows).with_key_columns(2).render());
+    }
+    for (action, count) in counts.into_iter().filter(|(_, count)| *count > max_list_len()) {
+        let rest = count - max_list_len();
+        lines.push(format!("and {rest} more streams, buckets or consumers to {action}, which -v lists"));
+    }
+    lines
 }

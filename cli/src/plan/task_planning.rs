@@ -55,6 +55,9 @@ impl Planner<'_> {
                         "each node gets a new one, and its old one is revoked",
                     );
                 }
+                Task::CheckBucket if self.target.is_planting() && !self.plan.summary.changes.is_empty() => {
+                    self.plan.summary.routine_notes.push("a node tests the bucket of backup.to".to_owned());
+                }
                 Task::CheckBucket => {
                     self.describe(ChangeAction::Change, "backup.to", "a node tests the bucket");
                 }

@@ -48,8 +48,9 @@ const EXPOSURE_ADVICE: &str = "add --accept-exposure if this machine's firewall 
     its network, or use `morpheus plant ssh` or `morpheus plant cloud`, whose nodes close the ports";
 
 /// Explains the limits that a plan has and its spec does not.
-const DEFAULT_ACCOUNT_NOTE: &str = "the unused default account gets small limits, because every user of a node could \
-    fill it without a login; `limits` at the top level of the spec raises them";
+const DEFAULT_ACCOUNT_NOTE: &str = "the default account is unused and needs no login on a node, so it gets small \
+    limits; `limits` in the spec raises them";
+const NO_NIMSFOREST_NOTE: &str = "this forest does not run NimsForest; for that, add `--forest-binary URL`";
 
 /// The inputs of a new forest besides its spec.
 #[derive(Debug, Default)]
@@ -140,6 +141,9 @@ impl<'a> Change<'a> {
 
         spec.provider = self.executor.forest.provider.kind();
         let engine = self.order_founders(&mut spec, inputs).await?;
+        if inputs.lost.is_none() && self.may_expect_nimsforest(&spec, &engine) {
+            self.target.summary.notes.push(NO_NIMSFOREST_NOTE.to_owned());
+        }
         spec.engine.kind = Some(engine.kind);
         self.target.document.spec.engine.version = spec.engine.version;
 
@@ -168,6 +172,16 @@ impl<'a> Change<'a> {
             self.set_notify_variables()?;
         }
         self.set_passwords(&source, |_| inputs.lost.is_none())
+    }
+
+    /// Returns whether `plant cloud` has chosen nats-server without being told to. A user of the earlier morpheus
+    /// may expect NimsForest from that command.
+    fn may_expect_nimsforest(&self, spec: &ForestSpec, engine: &PlantedEngine) -> bool {
+        engine.kind == EngineKind::NatsServer
+            && spec.provider == Some(MachineProviderKind::Hetzner)
+            && self.source == super::ChangeSource::CommandLine
+            && self.executor.is_new
+            && self.executor.options.binaries.named_engine().is_none()
     }
 
     /// Adds the members of a new forest, or checks that an interrupted plant has as many as `spec`.

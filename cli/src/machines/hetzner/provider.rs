@@ -201,6 +201,7 @@ impl Machines for HetznerProvider {
             installs: Vec::new(),
             cloud: preview::render(self, record, &new_nodes, &preflight)?,
             notes: preflight.notes.clone(),
+            routine_notes: Vec::new(),
         };
         Ok(Box::new(HetznerOrder { provider: self, preflight, quote, ssh_keys: Vec::new() }))
     }

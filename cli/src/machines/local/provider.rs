@@ -198,6 +198,7 @@ impl Machines for LocalForestProvider {
             installs: Vec::new(),
             cloud: None,
             notes: Vec::new(),
+            routine_notes: Vec::new(),
         };
         Ok(Box::new(LocalOrder { provider: self, files, quote }))
     }

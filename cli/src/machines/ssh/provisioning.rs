@@ -336,13 +336,6 @@ impl MachinePlan {
     fn notes(&self, forest: &ForestId) -> Vec<String> {
         let destination = &self.machine.destination;
         let data_dir = self.machine.data_dir().display();
-        let installed_address = self.facts.config.as_ref().and_then(InstalledAgentConfig::address);
-        let address = match self.machine.peer_address {
-            PeerAddress::Selected(ip) if installed_address != Some(ip) => Some(format!(
-                "the other nodes will reach {destination} at {ip}, on the network that they share"
-            )),
-            _ => None,
-        };
         let store = match self.store {
             PlannedStoreUse::MoveAside => Some(format!(
                 "{destination} has the store of an earlier forest in {data_dir}, which will be renamed"
@@ -354,11 +347,22 @@ impl MachinePlan {
         };
         let moved = self.machine.moved_to.map(|ip| format!("{destination} has moved to {ip}"));
 
-        let mut notes: Vec<String> = address.into_iter().chain(store).chain(moved).collect();
+        let mut notes: Vec<String> = store.into_iter().chain(moved).collect();
         if self.machine.is_installed && self.facts.config.is_none() {
             notes.push(unwiped_disk_note(forest, &format!("the earlier disk of the node on {destination}")));
         }
         notes
+    }
+
+    fn describe_selected_address(&self) -> Option<String> {
+        let destination = &self.machine.destination;
+        let installed_address = self.facts.config.as_ref().and_then(InstalledAgentConfig::address);
+        match self.machine.peer_address {
+            PeerAddress::Selected(ip) if installed_address != Some(ip) => Some(format!(
+                "the other nodes will reach {destination} at {ip}, on the network that they share"
+            )),
+            _ => None,
+        }
     }
 }
 

@@ -30,7 +30,7 @@ fn encrypted_forest_reloads_a_larger_payload_and_refuses_bad_options_before_any_
     assert_eq!(planted["result"], "applied", "{planted:#}");
     assert_eq!(
         planned_subjects(&planted, "add"),
-        ["${API_KEY}", "${STORE_KEY}", "users.shop", "grove-node-1"]
+        ["${API_KEY}", "${STORE_KEY}", "server.jetstream.key", "users.shop", "grove-node-1"]
     );
     let engines = cli.engine_pids();
 

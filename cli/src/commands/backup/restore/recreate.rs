@@ -146,11 +146,13 @@ pub(super) async fn recreate_if_lost(
 
     let notes = recreation_notes(&document, &change.target.document, backup);
     change.target.summary.notes.extend(notes);
-    change.target.summary.warnings.push(format!(
+    let precondition = format!(
         "the original {} must be gone, and its machines must not return, because both forests would write to the same \
          backups and send the same heartbeat; to rehearse a recovery, restore into a forest with another name",
         forest.id
-    ));
+    );
+    change.target.summary.warnings.push(precondition.clone());
+    change.target.summary.precondition = Some(precondition);
 
     restore.run_with(change).await.map(Some)
 }
@@ -313,8 +315,13 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
     if new.spec.all_accounts().any(|(_, account)| account.without_quotas() != *account) {
         notes.push("the accounts' limits apply once the streams are restored, and an account above them takes no new data".to_owned());
     }
-    if document.spec.declared_streams().next().is_some() {
-        notes.push("a declared stream that the backup lacks is created by the next `apply`".to_owned());
+    let mut lacking: Vec<_> = document.spec.declared_streams().map(|stream| stream.stream_name()).collect();
+    lacking.retain(|name| backup.manifest.streams.iter().all(|stream| stream.name != *name));
+    if !lacking.is_empty() {
+        let names = format_name_list(&lacking);
+        notes.push(format!(
+            "the backup lacks these declared streams, which the next `apply` creates empty: {names}"
+        ));
     }
 
     if document.operators.len() > 1 {

@@ -107,6 +107,7 @@ impl Machines for SimulatedMachines {
             installs: Vec::new(),
             cloud: None,
             notes: Vec::new(),
+            routine_notes: Vec::new(),
         };
         let creates_servers = nodes.iter().any(|id| !self.connection.forest().nodes.contains_key(id));
         Ok(Box::new(SimulatedOrder { machines: self, quote, creates_servers, ssh_keys: Vec::new() }))

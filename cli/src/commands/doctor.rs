@@ -42,7 +42,7 @@ use crate::ui::{CliCommandResult, CommandResult, pluralize, print_stderr};
 pub struct DoctorArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
-    /// Stop reporting the messages, replicas and backups that have been lost so far; a later loss is reported again
+    /// Stop reporting lost messages, replicas and backups, and disks that were not wiped; a later loss is reported again
     #[arg(long)]
     pub acknowledge: bool,
     /// Write a support bundle with the nodes' state and recent logs to a new file; passwords, keys and

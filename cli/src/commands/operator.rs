@@ -10,6 +10,7 @@ mod recover;
 use clap::{Args, Subcommand};
 use forest_basics::reason::Reason;
 use forest_core::keys::OperatorPublicKey;
+use forest_core::keys::ca::CaExposure;
 use forest_core::signed_document::ForestDocument;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -249,7 +250,7 @@ impl ForestOperatorCommand {
                 document.set_operators(
                     document.operators.iter().filter(|operator| *operator != key).cloned().collect(),
                 );
-                mark_roots_exposed(document)?;
+                mark_roots_exposed(document, CaExposure::RemovedOperator { key: key.to_string() })?;
             }
             _ => {}
         }

@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::machines::discovery::LocatedForest;
+use crate::observe::root_ca::unwiped_disks;
 use crate::plan::Operation;
 use crate::plan::task::Task;
 use crate::sanitize;
@@ -20,7 +21,7 @@ use crate::ui::Ui;
 /// Time that the nodes get to read the signed document and their streams again.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Acknowledges every loss that a node of `forest` reports now, and prints each one.
+/// Acknowledges every loss that a node of `forest` reports now and every disk that was not wiped, and prints each one.
 ///
 /// # Errors
 /// Fails if the document cannot be signed, or if a node still reports a loss after a minute.
@@ -28,7 +29,12 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
     let id = &forest.record.id;
     let http = forest.provider.http();
     let targets = &forest.nodes.targets;
-    let losses = reported_losses(&http.probe_for_display(targets).await);
+    let mut losses = reported_losses(&http.probe_for_display(targets).await);
+    let document = forest.provider.registry_client().read_signed(id);
+    let disks = document.map(|document| unwiped_disks(&document)).unwrap_or_default();
+    if !disks.is_empty() {
+        losses.push(ReportedLoss { loss: AcknowledgedLoss::UnwipedDisk, description: disks.join(", ") });
+    }
     if losses.is_empty() {
         ui.print_info("none of the nodes that respond reports a loss, so nothing was acknowledged");
         return Ok(());

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
+use forest_core::keys::ca::CaExposure;
 use forest_core::rpc::DeliverDocument;
 use forest_core::signed_document::{AcknowledgedLoss, TrustedDocument};
 use futures::FutureExt as _;
@@ -254,7 +255,7 @@ impl Executor<'_> {
         for revoked in &reading.missing_revocations {
             merged.adopt_revocation(revoked);
             revoke_machine(&mut merged, &revoked.id)?;
-            mark_roots_exposed(&mut merged)?;
+            mark_roots_exposed(&mut merged, CaExposure::RevokedNode { node: revoked.id.clone() })?;
             members::write_spec(&mut merged, &self.forest.nodes.machines);
             let lockout = Operation::Task(Task::LockOut(revoked.id.clone()));
             if !lockouts.contains(&lockout) {

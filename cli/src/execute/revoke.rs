@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
+use forest_core::keys::ca::CaExposure;
 use forest_core::output::SelfReportOutput;
 use forest_core::rpc::{Forget, Rejoin, SelfReport};
 use forest_core::signed_document::ForestDocument;
@@ -48,7 +49,7 @@ pub(crate) async fn lock_out(
         document.revoke(node);
         revoke_machine(document, node)?;
         if document.former_members() != former_members {
-            mark_roots_exposed(document)?;
+            mark_roots_exposed(document, CaExposure::RevokedNode { node: node.clone() })?;
         }
         members::write_spec(document, &machines);
         Ok(())

@@ -155,7 +155,7 @@ impl Machines for SshProvider {
         };
         deployment::update(&self.registry_client, record, |document| {
             if !is_wiped && document.former_members().iter().any(|former| former.id == *node) {
-                document.record_unwiped_disk();
+                document.record_unwiped_disk(&record.hosts.label(node.as_str()));
             }
             retire_machine(document, node)
         })

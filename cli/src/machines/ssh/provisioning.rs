@@ -108,10 +108,10 @@ impl MachineOrder for SshOrder<'_> {
             deployment::set(document, &inventory);
 
             // The disk that had a member's earlier key was not wiped by morpheus.
-            if keys.iter().any(|(node, key)| document.key_of(node).is_some_and(|earlier| earlier != key)) {
-                document.record_unwiped_disk();
-            }
             for (node, key) in &keys {
+                if document.key_of(node).is_some_and(|earlier| earlier != key) {
+                    document.record_unwiped_disk(&record.hosts.label(node.as_str()));
+                }
                 admit_machine(document, node, key)?;
             }
             Ok(())

@@ -96,13 +96,39 @@ pub struct RootCa {
     pub certificate: String,
     /// The validity period of the root and of its intermediates.
     pub validity: ValidityPeriod,
-    /// Whether a revoked node, a removed operator or a disk that was not wiped can still issue certificates under this root.
+    /// Whether a former insider can still issue certificates under this root. Only a rotation ends that.
     pub is_exposed: bool,
+    /// Those insiders, as far as they were recorded.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub exposures: Vec<CaExposure>,
     /// The certificate of each member's intermediate CA, as PEM.
     pub(crate) intermediates: BTreeMap<NodeId, String>,
     /// The private key as PEM. Only an operator can unseal it, and it is lost with the last operator key.
     #[serde(skip)]
     pub(crate) key: Option<Secret>,
+}
+
+/// A former insider that has the key of a root CA, or of one of its intermediates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "cause", rename_all = "snake_case")]
+pub enum CaExposure {
+    /// The operator has declared a node compromised.
+    RevokedNode {
+        /// The node's name.
+        node: NodeId,
+    },
+    /// An operator has been removed.
+    RemovedOperator {
+        /// The operator's public key.
+        key: String,
+    },
+    /// A node has left its disk behind.
+    UnwipedDisk {
+        /// The node with its machine, such as `grove-node-2 (nats-6)`.
+        node: String,
+        /// The counter of the operator's acknowledgements of such disks at that time. A higher one covers this disk.
+        earlier_acknowledgement: u64,
+    },
 }
 
 /// A server's certificate with its key.
@@ -148,6 +174,14 @@ impl ValidityPeriod {
 }
 
 impl RootCa {
+    /// Records `exposure`, unless it is known.
+    pub fn expose(&mut self, exposure: CaExposure) {
+        self.is_exposed = true;
+        if !self.exposures.contains(&exposure) {
+            self.exposures.push(exposure);
+        }
+    }
+
     /// Generates a root for `forest`, without intermediates.
     ///
     /// # Errors
@@ -158,6 +192,7 @@ impl RootCa {
         let certificate = root_params(forest, &key, validity).self_signed(&key)?.pem();
         Ok(Self {
             is_exposed: false,
+            exposures: Vec::new(),
             certificate,
             validity,
             intermediates: BTreeMap::new(),

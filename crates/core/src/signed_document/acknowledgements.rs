@@ -18,6 +18,8 @@ pub enum AcknowledgedLoss {
     Replicas,
     /// The last good backup is gone.
     Backup,
+    /// A node has left behind a disk that was not wiped. Only morpheus reports this.
+    UnwipedDisk,
     /// The operator has accepted a plan that lists streams as lost. See [`ForestDocument::accepted_loss_of`].
     Planned,
 }

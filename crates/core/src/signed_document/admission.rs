@@ -9,9 +9,9 @@ use forest_basics::id::NodeId;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::{ForestDocument, ForestLifecycleStatus, Member, MemberState};
+use super::{AcknowledgedLoss, ForestDocument, ForestLifecycleStatus, Member, MemberState};
 use crate::keys::NodePublicKey;
-use crate::keys::ca::{CertificateError, RootCa};
+use crate::keys::ca::{CaExposure, CertificateError, RootCa};
 
 /// A key that was a member's. It is kept so that the node's backups can still be verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -219,12 +219,27 @@ impl ForestDocument {
         }
     }
 
-    /// Records that a disk outside the forest may still have the key of an intermediate CA. A prepared root has certified
-    /// that key too.
-    pub fn record_unwiped_disk(&mut self) {
+    /// Records that the former disk of `node` may still have the key of an intermediate CA. A prepared root has certified
+    /// that key too. `node` is the name for messages, which includes the machine.
+    pub fn record_unwiped_disk(&mut self, node: &str) {
+        let earlier_acknowledgement = self.acknowledgement(AcknowledgedLoss::UnwipedDisk);
         for root in self.roots_mut() {
-            root.is_exposed = true;
+            root.expose(CaExposure::UnwipedDisk { node: node.to_owned(), earlier_acknowledgement });
         }
+    }
+
+    /// Returns the exposures of `root` that are still reported. Only those by a disk can be acknowledged, because no attacker
+    /// is known to have it.
+    #[must_use]
+    pub fn unacknowledged_exposures<'a>(&self, root: &'a RootCa) -> Vec<&'a CaExposure> {
+        let acknowledgement = self.acknowledgement(AcknowledgedLoss::UnwipedDisk);
+        let is_reported = |exposure: &&CaExposure| match exposure {
+            CaExposure::UnwipedDisk { earlier_acknowledgement, .. } => {
+                *earlier_acknowledgement >= acknowledgement
+            }
+            CaExposure::RevokedNode { .. } | CaExposure::RemovedOperator { .. } => true,
+        };
+        root.exposures.iter().filter(is_reported).collect()
     }
 
     /// Generates the [next root](Self::next_root) with an intermediate for every member, in place of any prepared one.

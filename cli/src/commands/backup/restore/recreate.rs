@@ -12,6 +12,7 @@ use forest_basics::binary_location::BinaryLocation;
 use forest_basics::reason::Reason;
 use forest_basics::time::rfc3339;
 use forest_core::backup::BackedUpDocument;
+use forest_core::keys::ca::CaExposure;
 use forest_core::signed_document::{DocumentRejection, ForestDocument};
 use forest_core::spec::{EngineSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;
@@ -232,9 +233,13 @@ fn keep_roots(
         return Err(CliError::new(Reason::BackupKey, message).with_next(next));
     }
     // A node may have been revoked after the backup.
-    let has_revoked_member =
-        lost.admitted_keys().any(|key| backup.trust.revoked_keys.contains(key.identity()));
-    new.root.is_exposed |= has_revoked_member && new.root.certificate == lost.root.certificate;
+    if new.root.certificate == lost.root.certificate {
+        for (node, key) in lost.admitted() {
+            if backup.trust.revoked_keys.contains(key.identity()) {
+                new.root.expose(CaExposure::RevokedNode { node: node.clone() });
+            }
+        }
+    }
     Ok(())
 }
 

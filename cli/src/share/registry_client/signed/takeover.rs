@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
+use forest_core::keys::ca::CaExposure;
 use forest_core::keys::{NodePublicKey, OperatorKey};
 use forest_core::rpc::{ShareCopies, document_files};
 use forest_core::signed_document::{self, ForestDocument, RECORD_DIR, TrustedDocument};
@@ -156,8 +157,11 @@ pub(crate) fn prepare_next_root(document: &mut ForestDocument) -> Result<(), Cli
 
 /// Records that a revoked node or a removed operator can sign under the roots, and therefore drops a prepared one. If the
 /// current root has lost its key, another one is prepared, because joins need one.
-pub(crate) fn mark_roots_exposed(document: &mut ForestDocument) -> Result<(), CliError> {
-    document.root.is_exposed = true;
+pub(crate) fn mark_roots_exposed(
+    document: &mut ForestDocument,
+    exposure: CaExposure,
+) -> Result<(), CliError> {
+    document.root.expose(exposure);
     document.next_root = None;
     if document.root.has_key() { Ok(()) } else { prepare_next_root(document) }
 }

@@ -69,9 +69,6 @@ pub(super) struct DoctorOutput<'a> {
 const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 /// Maximum number of log lines in a support bundle. The newest are kept.
 const MAX_BUNDLE_LOG_LINES: usize = 20_000;
-/// The way out if no node reports. It is no command, because this machine's network may be at fault.
-const TOTAL_LOSS_ADVICE: &str =
-    "if all nodes are permanently lost, restore a backup; see docs/guides/runbook.md#everything-is-lost";
 
 impl DoctorArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
@@ -150,11 +147,6 @@ pub(super) fn render(
 
     let mut paragraphs = vec![format!("{}: {verdict}", state.forest)];
     paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
-    // With a doubtful view, the nodes may be healthy, and the runbook begins by tearing them down.
-    let may_be_lost = !state.is_view_doubtful && state.halt.is_none() && state.reports().next().is_none();
-    if state.provider.is_some() && may_be_lost {
-        paragraphs.push(TOTAL_LOSS_ADVICE.to_owned());
-    }
     paragraphs.push(render_notes(notes, diagnosis));
     paragraphs.extend(backup.map(|backup| backup.describe_age()));
     join_paragraphs(paragraphs)

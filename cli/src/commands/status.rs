@@ -103,6 +103,11 @@ impl StatusArgs {
             examination = Examination::read_until_settled(&opened, cx.ui).await?;
         }
 
+        // No peer can tell why the nodes are silent, so the advice would be a guess that `doctor` contradicts.
+        if may_wait && examination.probes.iter().all(|probe| probe.report().is_none()) {
+            examination.inspect_machines().await;
+        }
+
         let Examination { forest, probes, audit, .. } = &examination;
         let state = examination.state();
         let diagnosis = examination.diagnose().require_certainty(state.forest);

@@ -282,7 +282,7 @@ fn survivor_whose_agent_has_just_reloaded_is_not_given_up() {
 fn forest_of_dead_machines_leads_to_the_runbook_and_not_to_a_repair() {
     let scene = Scene::of(&ModelForest::of(2).with_power(1, Power::Dead).with_power(2, Power::Dead));
     let problems = diagnose(&scene.state()).problems;
-    assert!(problems[0].remedy.next.contains("Everything is lost"), "{problems:?}");
+    assert!(problems[0].remedy.next.contains("everything-is-lost"), "{problems:?}");
     assert!(scene.actions().is_empty(), "{problems:?}");
 }
 

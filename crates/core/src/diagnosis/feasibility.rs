@@ -7,6 +7,9 @@ use super::remedy::RemedyImpact;
 use super::{ForestState, MachineState, Problem, ProblemSubject, RemedyAction};
 use crate::diagnosis::suggested_command::{adapt_commands, equivalent_for_unmanaged_forest};
 
+/// The way out if no node reports. It is no command, because the observer's own network may be at fault.
+const TOTAL_LOSS_ADVICE: &str = "; only if all machines are permanently lost, restore a backup as in docs/guides/runbook.md#everything-is-lost";
+
 pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
     let repair = repair(state);
     let depends_on_operations = match problem.remedy.action() {
@@ -24,6 +27,11 @@ pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
         problem.remedy = state.instruct(&instruction);
     }
 
+    let is_outage = problem.subject == ProblemSubject::Node || problem.has_reason(Reason::QuorumLost);
+    if is_outage && may_all_be_lost(state) {
+        problem.remedy = problem.remedy.clone().followed_by(&link_docs(TOTAL_LOSS_ADVICE));
+    }
+
     // morpheus resumes and cancels operations even where it has no access to the machines.
     if state.provider.is_none() && !problem.has_reason(Reason::OperationInterrupted) {
         let next = adapt_commands(&problem.remedy.next, |command| {
@@ -33,6 +41,14 @@ pub(super) fn adjust(state: &ForestState<'_>, problem: &mut Problem) {
             problem.remedy = state.instruct(&next);
         }
     }
+}
+
+/// With a doubtful view, the nodes may be healthy, and the runbook begins by tearing them down.
+fn may_all_be_lost(state: &ForestState<'_>) -> bool {
+    state.provider.is_some()
+        && !state.is_view_doubtful
+        && state.halt.is_none()
+        && state.reports().next().is_none()
 }
 
 /// Returns what must happen in place of the remedy of `problem`, if that cannot be followed now.

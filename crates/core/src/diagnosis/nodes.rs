@@ -119,12 +119,6 @@ fn remedy_from_liveness(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy
             "power the machines on; if they are running, test the network with `morpheus config check`",
         );
     }
-    if state.nodes.iter().all(|node| matches!(node.observation, NodeObservation::Silent)) {
-        return state.instruct(
-            "power the machine on or restart it, or restore its network; only if all machines are permanently lost, \
-             follow \"Everything is lost\" in docs/guides/runbook.md",
-        );
-    }
     state.instruct("power the machine on or restart it, or restore its network")
 }
 

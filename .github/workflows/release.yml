@@ -15,6 +15,8 @@ concurrency:
 # The source does not name its repository, so a fork or a renamed repository publishes without an edit.
 env:
   REPOSITORY_URL: ${{ github.server_url }}/${{ github.repository }}
+  # The binaries link to the documentation there.
+  FOREST_REPOSITORY_URL: ${{ github.server_url }}/${{ github.repository }}
 
 # No job restores a cache, so that nothing from another run can end up in a release.
 jobs:

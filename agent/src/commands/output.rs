@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::Table;
 use comfy_table::presets::NOTHING;
+use forest_basics::build::link_docs;
 use forest_basics::sanitize;
 use forest_core::rpc::RpcMessage;
 use serde::Serialize;
@@ -32,7 +33,7 @@ pub(super) fn set_suggestion_context(context: AgentSuggestionContext) {
 }
 
 fn adapt_suggestions(text: &str) -> String {
-    SUGGESTION_CONTEXT.get().map_or_else(|| text.to_owned(), |context| context.adapt(text))
+    SUGGESTION_CONTEXT.get().map_or_else(|| link_docs(text), |context| context.adapt(text))
 }
 
 /// Prints a command's result as text, followed by a newline.

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use forest_basics::build::link_docs;
 use forest_core::diagnosis::suggested_command::{
     adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, with_config_option,
 };
@@ -40,9 +41,9 @@ impl AgentSuggestionContext {
         self
     }
 
-    /// Returns `text` with its commands adapted.
+    /// Returns `text` with its commands adapted, and with links to the documentation that it cites.
     pub(super) fn adapt(&self, text: &str) -> String {
-        adapt_commands(&fill_placeholder(text, "FOREST", &self.forest), |command| {
+        let adapted = adapt_commands(&fill_placeholder(text, "FOREST", &self.forest), |command| {
             if self.is_unmanaged && command.line.starts_with("morpheus ") {
                 return equivalent_for_unmanaged_forest(command.line, &self.forest);
             }
@@ -54,7 +55,8 @@ impl AgentSuggestionContext {
                 Some(path) => with_config_option(&line, path).into(),
                 None => line.into(),
             })
-        })
+        });
+        link_docs(&adapted)
     }
 }
 

@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal as _};
 use std::net::SocketAddr;
 use std::path::Path;
 
+use forest_basics::build::link_docs;
 use forest_core::diagnosis::suggested_command::{
     AdaptedCommand, adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, quote_if_needed,
     with_config_option,
@@ -56,11 +57,11 @@ impl SuggestionContext {
         Self { program, config: config.map(|path| path.display().to_string()), ..Self::default() }
     }
 
-    /// Returns `text` with its commands adapted.
+    /// Returns `text` with its commands adapted, and with links to the documentation that it cites.
     pub(crate) fn adapt(&self, text: &str) -> String {
         let text = fill_placeholder(text, "FOREST", self.forest.as_deref().unwrap_or("FOREST"));
         let text = adapt_commands(&text, |command| self.adapt_to_provider(command.line));
-        adapt_commands(&text, |command| {
+        adapt_commands(&link_docs(&text), |command| {
             let arguments = command.line.strip_prefix("morpheus ")?;
             let line = format!("{} {arguments}", self.program.as_deref().unwrap_or("morpheus"));
             Some(match &self.config {

@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_basics::build::link_docs;
+
 use super::{colour, print_stderr};
 
 /// Time after which the operator is assumed to have looked away, or a warning to have scrolled out of sight.
@@ -30,7 +32,7 @@ pub(crate) fn label(message: &str) -> String {
 
 /// Prints a warning to stderr, whatever the output format is.
 pub(crate) fn print(message: &str) {
-    print_stderr(&label(message), "\n");
+    print_stderr(&label(&link_docs(message)), "\n");
     remember(message);
 }
 

@@ -33,6 +33,29 @@ pub fn commit() -> SourceCommit {
     COMMIT.get().copied().unwrap_or_default()
 }
 
+/// Turns each path of a documentation page in `text`, such as `docs/guides/runbook.md`, into a URL, if the build knows its
+/// repository. A release does, from `FOREST_REPOSITORY_URL`. Any other build comes from a checkout that has those files.
+#[must_use]
+pub fn link_docs(text: &str) -> String {
+    match option_env!("FOREST_REPOSITORY_URL") {
+        Some(repository) if !repository.is_empty() => {
+            prefix_docs(text, &format!("{repository}/blob/{}/", commit().hash.unwrap_or("HEAD")))
+        }
+        _ => text.to_owned(),
+    }
+}
+
+fn prefix_docs(text: &str, prefix: &str) -> String {
+    let mut linked = text.to_owned();
+    for section in ["guides", "design", "reference"] {
+        for before in [' ', '('] {
+            linked = linked
+                .replace(&format!("{before}docs/{section}/"), &format!("{before}{prefix}docs/{section}/"));
+        }
+    }
+    linked
+}
+
 /// Returns the target platform, such as `x86_64-linux`.
 #[must_use]
 pub fn target() -> String {
@@ -45,3 +68,23 @@ pub static FULL_VERSION: LazyLock<String> = LazyLock::new(|| {
     let details = hash.into_iter().chain(date).map(str::to_owned);
     format!("{VERSION} ({})", details.chain([target()]).collect::<Vec<_>>().join(", "))
 });
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn documentation_paths_become_urls_once() {
+        let prefix = "https://example.org/forest/blob/1f3c/";
+        let linked =
+            prefix_docs("see docs/guides/runbook.md#a (docs/design/registry.md), not /docs/guides/x", prefix);
+
+        assert_eq!(
+            linked,
+            format!(
+                "see {prefix}docs/guides/runbook.md#a ({prefix}docs/design/registry.md), not /docs/guides/x"
+            )
+        );
+        assert_eq!(prefix_docs(&linked, prefix), linked);
+    }
+}

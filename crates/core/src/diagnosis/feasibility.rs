@@ -1,5 +1,6 @@
 //! Fits each remedy to the forest as a whole, so that none is advised that would be refused or could do harm.
 
+use forest_basics::build::link_docs;
 use forest_basics::reason::Reason;
 
 use super::operations::repair;

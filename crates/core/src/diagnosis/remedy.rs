@@ -1,5 +1,6 @@
 //! The next step for a problem: a typed command, or an instruction that no command can carry out.
 
+use forest_basics::build::link_docs;
 use forest_basics::reason::Reason;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -219,7 +220,7 @@ impl Remedy {
     /// Returns an `instruction` that no command of morpheus carries out. `FOREST` in its commands stands for `forest`.
     #[must_use]
     pub fn manual(forest: &str, instruction: &str) -> Self {
-        Self { next: fill_placeholder(instruction, "FOREST", forest), command: None }
+        Self { next: link_docs(&fill_placeholder(instruction, "FOREST", forest)), command: None }
     }
 
     /// Returns the `advice` that a node or the table of reason codes gives for `reason`, with its command as a type.

@@ -43,6 +43,7 @@ export function connect(options = {}) {
     // @end
     // @line password: user: "shop",
     // @line password: pass: process.env["SHOP_PASSWORD"],
+    name: "shop",
     inboxPrefix: "_INBOX_shop",
     timeout: 3000,
     // A frozen node does not close its connections, so only unanswered pings reveal it.

@@ -67,6 +67,7 @@ async def connect(servers=SERVERS, **options):
         # @end
         # @line password: user="shop",
         # @line password: password=os.environ["SHOP_PASSWORD"],
+        name="shop",
         inbox_prefix="_INBOX_shop",
         # A frozen node does not close its connections, so only unanswered pings reveal it.
         ping_interval=2,

@@ -49,6 +49,7 @@ func connect() (*nats.Conn, error) {
 		// @if private_ca
 		nats.RootCAs("ca.pem"),
 		// @end
+		nats.Name("shop"),
 		nats.CustomInboxPrefix("_INBOX_shop"),
 		// A frozen node does not close its connections, so only unanswered pings reveal it.
 		nats.PingInterval(2*time.Second),

@@ -44,6 +44,7 @@ async fn connect() -> Result<Client, Error> {
         // @if private_ca
         .add_root_certificates("ca.pem".into())
         // @end
+        .name("shop")
         .custom_inbox_prefix("_INBOX_shop")
         .connection_timeout(Duration::from_secs(3))
         // A frozen node does not close its connections, so only unanswered pings reveal it.

@@ -85,6 +85,7 @@ impl ConnectionSnippets {
 
 fn add_connection(inputs: &mut TemplateInputs, connection: &SnippetConnection<'_>, user: &ExternalNatsUser) {
     inputs.replace("tls://nats.example.org:4224", connection.servers);
+    inputs.replace("shop", user.name.as_str());
     inputs.replace("_INBOX_shop", user.inbox().as_str());
 
     match connection.ca_file {
@@ -102,7 +103,6 @@ fn add_connection(inputs: &mut TemplateInputs, connection: &SnippetConnection<'_
         }
         (None, Some(variable)) => {
             inputs.enable(Condition::Password);
-            inputs.replace("shop", user.name.as_str());
             inputs.replace("SHOP_PASSWORD", variable);
         }
         (None, None) => {

@@ -233,10 +233,7 @@ impl NodeGate {
             if group.leader.as_deref() != node {
                 return None;
             }
-            let current = group
-                .followers()
-                .filter(|other| other.state == ReplicaState::Current && other.suspicion.is_none());
-            current.map(|other| other.node_id.as_str()).find(is_intact).map(str::to_owned)
+            choose_successor(group, is_intact).map(str::to_owned)
         };
 
         let mut result = Ok(());
@@ -318,4 +315,11 @@ pub(super) fn behind_fault(outcome: &str, timeout: Duration, lagging: &[String])
         format_name_list(lagging)
     );
     Fault::new(Reason::ReplicasBehind, message)
+}
+
+/// Returns the follower that should take over from a node whose gate has failed.
+pub(crate) fn choose_successor(group: &ReplicationState, is_intact: impl Fn(&&str) -> bool) -> Option<&str> {
+    let current =
+        group.followers().filter(|other| other.state == ReplicaState::Current && other.suspicion.is_none());
+    current.map(|other| other.node_id.as_str()).find(is_intact)
 }

@@ -105,7 +105,7 @@ async fn transfer_once(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes:
 }
 
 /// Returns a current follower of `group` that keeps running.
-fn choose_successor<'a>(group: &'a RaftGroup, stopping_nodes: &[&str]) -> Option<&'a str> {
+pub(super) fn choose_successor<'a>(group: &'a RaftGroup, stopping_nodes: &[&str]) -> Option<&'a str> {
     if group.desired.is_some() {
         return None;
     }

@@ -180,7 +180,7 @@ impl<'a> OutputLeaderKeeper<'a> {
 }
 
 /// Returns the node that should take over as the leader of `stream`, or `None` if the leader should stay for now.
-fn choose_successor<'a>(
+pub(super) fn choose_successor<'a>(
     stream: &'a StreamStatus,
     active_node: &'a str,
     stopping_node: Option<&str>,
@@ -231,7 +231,7 @@ async fn transfer_leader(
 }
 
 /// Returns whether the replica of `stream` on `node` is fit to lead. Readers and new replicas get the leader's data.
-fn has_intact_replica(inventory: &StreamInventory, stream: &StreamStatus, node: &str) -> bool {
+pub(super) fn has_intact_replica(inventory: &StreamInventory, stream: &StreamStatus, node: &str) -> bool {
     let Some(listed) = inventory.stream(&stream.name) else { return false };
     let Some(replica) = listed.replication.replica_on(node) else { return false };
     let Some(contents) = replica.contents else { return false };

@@ -7,7 +7,7 @@ mod gather;
 mod history;
 mod monitor;
 mod sequence_comparison;
-mod stalled_origins;
+pub(crate) mod stalled_origins;
 mod suspect_leaders;
 
 pub use gather::{LocalServerConnections, StreamInventoryGatherer};

@@ -59,7 +59,7 @@ async fn replace_leader(nats: &NatsClient, stream: &str, leader: &str) -> NatsRe
 }
 
 /// Returns a follower that would resume at the same position. It finds that of a source in the stored messages.
-fn safe_successor(info: &StreamInfo) -> Option<&str> {
+pub(crate) fn safe_successor(info: &StreamInfo) -> Option<&str> {
     let StreamInfo { config, state, .. } = info;
     let keeps_position = config.mirror.is_some()
         || state.messages == state.last_seq

@@ -1,3 +1,5 @@
+mod successors;
+
 use forest_jetstream::system::MetaGroupMember;
 
 use super::*;

@@ -1,0 +1,142 @@
+//! Asks every part of the agent that chooses a stream's leader about the same replicas.
+
+use forest_core::nats::monitor::StreamInfo;
+use forest_core::streams::suspicion::set_failed_replicas;
+use forest_core::streams::{AssignedStreams, ReplicaSuspicion, StreamInventory, StreamServerResponses};
+use serde_json::json;
+
+use super::*;
+use crate::data::stream_inventory::stalled_origins;
+use crate::membership::gate;
+use crate::nimsforest::{leader_evacuation, output_leaders};
+
+const LAST_SEQ: u64 = 9;
+
+/// The condition of the replica on `n2`, which is the only follower of `n1`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Follower {
+    Intact,
+    Behind,
+    /// The leader calls it current, but also offline.
+    Offline,
+    /// Its server could not be read.
+    Unread,
+    /// The leader calls it current, but it has no message yet.
+    Empty,
+    /// The leader calls it current, but it has only the oldest messages.
+    PartlyCopied,
+    FewerMessages,
+    FailedVerification,
+}
+
+impl Follower {
+    /// Returns the report on the stream by a server whose replica has reached `last_seq`.
+    fn report(self, last_seq: u64) -> serde_json::Value {
+        let mut metadata = forest_core::nats::monitor::JetStreamMetadata::default();
+        if self == Self::FailedVerification {
+            set_failed_replicas(&mut metadata, &["n2"].into());
+        }
+
+        let peer = json!({"name": "n2", "current": self != Self::Behind, "offline": self == Self::Offline});
+        json!({
+            "name": HUMUS,
+            "config": {"name": HUMUS, "num_replicas": 2, "metadata": metadata},
+            "cluster": {"leader": "n1", "replicas": [peer]},
+            "state": {"last_seq": last_seq, "messages": last_seq},
+        })
+    }
+
+    fn stream_info(self) -> StreamInfo {
+        serde_json::from_value(self.report(LAST_SEQ)).unwrap()
+    }
+
+    fn inventory(self) -> StreamInventory {
+        let follower_seq = match self {
+            Self::Offline | Self::Unread => None,
+            Self::Empty => Some(0),
+            Self::PartlyCopied => Some(LAST_SEQ / 2),
+            _ => Some(LAST_SEQ),
+        };
+
+        let mut responses = StreamServerResponses::default();
+        for (node, last_seq) in [("n1", Some(LAST_SEQ)), ("n2", follower_seq)] {
+            let Some(last_seq) = last_seq else { continue };
+            let jsz = json!({"account_details": [{"name": "$G", "stream_detail": [self.report(last_seq)]}]});
+            responses.servers.insert(node.to_owned(), serde_json::from_value(jsz).unwrap());
+        }
+
+        let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed([].into()));
+        if self == Self::FewerMessages {
+            inventory.streams[0].replication.replicas[1].suspicion = Some(ReplicaSuspicion::MessageCount);
+        }
+        inventory
+    }
+
+    fn replaces_suspect_leader(self) -> bool {
+        let mut stream = self.inventory().streams.remove(0);
+        stream.replication.replicas[0].suspicion = Some(ReplicaSuspicion::MessageCount);
+        stream.intact_successor(&stream).is_some()
+    }
+
+    fn replaces_leader_with_failed_gate(self) -> bool {
+        let inventory = self.inventory();
+        gate::choose_successor(&inventory.streams[0].replication, |node| inventory.has_read(node)).is_some()
+    }
+
+    fn replaces_stalled_leader(self) -> bool {
+        stalled_origins::safe_successor(&self.stream_info()).is_some()
+    }
+
+    fn replaces_stopping_leader(self) -> bool {
+        leader_evacuation::choose_successor(&self.stream_info().cluster.unwrap(), &["n1"]).is_some()
+    }
+
+    fn leads_output(self) -> bool {
+        let stream = self.stream_info().into();
+        output_leaders::choose_successor(&stream, "n2", None).is_some()
+            && output_leaders::has_intact_replica(&self.inventory(), &stream, "n2")
+    }
+
+    /// Returns `None` if the failover waits.
+    fn takes_over_in_failover(self) -> Option<bool> {
+        let mut scenario = ready_scenario(3);
+        scenario.contents.streams[2] = StreamStatus { replicas: 3, ..self.stream_info().into() };
+
+        match scenario.next_action() {
+            NimsforestFailoverAction::TransferLeader(..) => Some(true),
+            NimsforestFailoverAction::Start => Some(false),
+            NimsforestFailoverAction::Wait(_) => None,
+            action => panic!("unexpected action for {self:?}: {action:?}"),
+        }
+    }
+}
+
+#[test]
+fn replica_takes_over_only_if_nothing_that_is_known_speaks_against_it() {
+    // A stalled leader and a stopping one are replaced on the leader's report alone.
+    #[rustfmt::skip]
+    let table = [
+        //                              suspect gate   stalled stopping output  failover
+        (Follower::Intact,             [true,   true,  true,   true,    true],  Some(true)),
+        (Follower::Behind,             [false,  false, false,  false,   false], None),
+        (Follower::Offline,            [false,  false, true,   false,   false], None),
+        (Follower::Unread,             [false,  false, true,   true,    false], Some(true)),
+        (Follower::Empty,              [false,  true,  true,   true,    false], Some(true)),
+        (Follower::PartlyCopied,       [false,  true,  true,   true,    true],  Some(true)),
+        (Follower::FewerMessages,      [false,  false, true,   true,    false], Some(true)),
+        (Follower::FailedVerification, [false,  false, true,   true,    false], Some(true)),
+    ];
+
+    for (follower, expected, expected_in_failover) in table {
+        let answers = [
+            follower.replaces_suspect_leader(),
+            follower.replaces_leader_with_failed_gate(),
+            follower.replaces_stalled_leader(),
+            follower.replaces_stopping_leader(),
+            follower.leads_output(),
+        ];
+
+        assert_eq!(answers, expected, "{follower:?}");
+        assert_eq!(follower.takes_over_in_failover(), expected_in_failover, "{follower:?}");
+    }
+}

@@ -27,7 +27,7 @@ pub mod nimsforest {
     pub use crate::nimsforest::stream_status::StreamStatus;
     pub use crate::nimsforest::streams::{
         HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL, create_streams,
-        fetch_state, fetch_stream, has_current_replica_on,
+        fetch_state, fetch_stream,
     };
     pub use crate::servers::engine::nimsforest::{
         NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,

@@ -17,8 +17,8 @@ use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_core::health::{GateState, HealthCheckName};
 use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::{
-    CopyProgress, DataSafetyPlan, GateBaseline, GateCheck, GateVerdict, ReplicaState, ReplicationState,
-    StreamInventory, format_name_list,
+    CopyProgress, DataSafetyPlan, GateBaseline, GateCheck, GateVerdict, LeaderCandidate, ReplicationState,
+    StreamInventory, choose_leader, format_name_list,
 };
 use forest_jetstream::error::NatsResult;
 use jiff::{SignedDuration, Timestamp};
@@ -224,16 +224,14 @@ impl NodeGate {
     }
 
     /// Hands every group that this node leads to an intact replica, because readers and new replicas get the leader's data.
-    async fn give_up_leadership(&self, inventory: &StreamInventory) -> NatsResult<()> {
+    async fn give_up_leadership(&self, earlier: &StreamInventory) -> NatsResult<()> {
         let node = Some(self.settings.node.as_str());
         let failed = self.failed_nodes().await;
-        let is_intact =
-            |other: &&str| inventory.has_read(other) && failed.iter().all(|failed| failed != other);
-        let successor = |group: &ReplicationState| {
-            if group.leader.as_deref() != node {
-                return None;
-            }
-            choose_successor(group, is_intact).map(str::to_owned)
+        // Under traffic, a follower can only be expected to have what the stream had in an earlier reading.
+        let inventory = self.streams.gather_current().await;
+        let successor = |group, required_seq| {
+            let successor = choose_successor(group, &failed, required_seq);
+            successor.filter(|_| group.leader.as_deref() == node)
         };
 
         let mut result = Ok(());
@@ -244,20 +242,23 @@ impl NodeGate {
                 continue;
             }
 
-            if let Some(successor) = successor(&stream.replication) {
-                result = result.and(self.streams.transfer_stream_leader(name, &successor).await.map(drop));
+            let contents = earlier.stream(name).and_then(|earlier| earlier.contents).unwrap_or_default();
+            if let Some(successor) = successor(&stream.replication, contents.last_seq) {
+                result = result.and(self.streams.transfer_stream_leader(name, successor).await.map(drop));
             }
             for consumer in &stream.consumers {
-                if let Some(successor) = successor(&consumer.replication) {
+                if let Some(successor) = successor(&consumer.replication, 0) {
                     let nats = self.streams.connect().await?;
                     result =
-                        result.and(nats.transfer_leadership(name, Some(&consumer.name), &successor).await);
+                        result.and(nats.transfer_leadership(name, Some(&consumer.name), successor).await);
                 }
             }
         }
 
         let leads_meta_group = self.streams.status_updates.borrow().cluster.leader.as_deref() == node;
-        let successor = inventory.node_ids().find(is_intact);
+        let successor = inventory
+            .node_ids()
+            .find(|other| inventory.has_read(other) && failed.iter().all(|failed| failed != other));
         if leads_meta_group
             && let Some(successor) = successor
             && let Some(system) = self.streams.connect_system().await?
@@ -317,9 +318,13 @@ pub(super) fn behind_fault(outcome: &str, timeout: Duration, lagging: &[String])
     Fault::new(Reason::ReplicasBehind, message)
 }
 
-/// Returns the follower that should take over from a node whose gate has failed.
-pub(crate) fn choose_successor(group: &ReplicationState, is_intact: impl Fn(&&str) -> bool) -> Option<&str> {
-    let current =
-        group.followers().filter(|other| other.state == ReplicaState::Current && other.suspicion.is_none());
-    current.map(|other| other.node_id.as_str()).find(is_intact)
+/// Returns the follower that should take over from a node whose gate has failed. The gates of the `failed_nodes` have
+/// failed too.
+pub(crate) fn choose_successor<'a>(
+    group: &'a ReplicationState,
+    failed_nodes: &[String],
+    required_seq: u64,
+) -> Option<&'a str> {
+    let followers = group.followers().filter(|follower| !failed_nodes.contains(&follower.node_id));
+    choose_leader(followers.map(LeaderCandidate::from), required_seq).ok()
 }

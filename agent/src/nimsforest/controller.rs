@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
+use forest_core::streams::StreamInventory;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
@@ -31,7 +32,8 @@ use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker}
 use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
     FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction,
-    NimsforestStopReason, RaftGroupId, RunningEngineKind, next_failover_action, scale_up_before_start,
+    NimsforestStopReason, RaftGroupId, RunningEngineKind, depends_on_replicas, describe_kept_leaderships,
+    next_failover_action, scale_up_before_start,
 };
 use super::planned_stop::{self, NextStart};
 use super::port_discovery::run_port_discovery;
@@ -59,6 +61,8 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
 const MOVE_ROUND_TIMEOUT: Duration = Duration::from_secs(8);
 /// Time for which a scale-up may delay a start. It continues while NimsForest runs.
 const SCALE_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a replica that lacks the newest messages may delay a start. It may never get them otherwise.
+const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum wait for meta leadership to move off a server that is about to stop.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,11 +99,16 @@ struct NimsforestFailoverController {
     mover: Option<ReplicaMover>,
     /// Time at which the present start of NimsForest first waited for replicas to move.
     move_awaited_since: Option<Duration>,
+    /// See [`FailoverInputs::replicas`].
+    replicas: Option<StreamInventory>,
+    /// Time at which the present start of NimsForest first waited for a replica to get the newest messages.
+    copy_awaited_since: Option<Duration>,
     /// See [`FailoverInputs::has_scale_up_failed`].
     has_scale_up_failed: bool,
     /// Whether this node has been promoted, and another one still holds the lease.
     awaits_handover: bool,
     last_action: Option<NimsforestFailoverAction>,
+    events: mpsc::UnboundedSender<String>,
 }
 
 /// The forest's membership, as seen in one iteration of the NimsForest failover controller.
@@ -152,7 +161,8 @@ pub async fn run_failover_controller(
     let renewal = keeper.run_renewal(&settings, observed.clone());
     let port_discovery = run_port_discovery(&settings, observed.clone(), role_tx.clone());
     let announcement = run_leader_announcement(&settings, keeper.subscribe());
-    let watchdog = run_watchdog(&settings, observed.clone(), supervisor_tx.clone(), restarts.clone(), events);
+    let watchdog =
+        run_watchdog(&settings, observed.clone(), supervisor_tx.clone(), restarts.clone(), events.clone());
     let handover = shutdown.supervise(keeper.subscribe(), observed.clone());
 
     let mut controller = NimsforestFailoverController {
@@ -164,6 +174,8 @@ pub async fn run_failover_controller(
         gatherer: restarts.streams.clone(),
         mover: None,
         move_awaited_since: None,
+        replicas: None,
+        copy_awaited_since: None,
         has_scale_up_failed: false,
         stop_preparation: NimsforestStopPreparation::new(restarts),
         cached_client: CachedNatsClient::default(),
@@ -178,6 +190,7 @@ pub async fn run_failover_controller(
         witness_awaited_since: None,
         awaits_handover: false,
         last_action: None,
+        events,
     };
 
     let control_loop = async {
@@ -376,6 +389,8 @@ impl NimsforestFailoverController {
             None
         };
 
+        self.read_replicas(observed, contents.as_ref()).await;
+
         // The first lease goes to the founder, which may already be running NimsForest.
         let no_lease_yet = tracker.last_lease().is_none() && tracker.held().is_none();
         let promote_target = if no_lease_yet {
@@ -429,6 +444,26 @@ impl NimsforestFailoverController {
         };
         if let Ok(Err(err)) = result {
             tracing::info!(?action, %err, "failover action failed; retrying");
+        }
+    }
+
+    /// Asks the servers about their own replicas, if this standby server may have to choose a leader among them.
+    async fn read_replicas(
+        &mut self,
+        observed: &ObservedNodeState,
+        contents: Option<&NimsforestStreamAndConsumerState>,
+    ) {
+        self.replicas = None;
+        let Some(contents) = contents else { return };
+
+        let down_nodes = self.down_nodes.names();
+        if running_process(&self.settings, observed) == RunningEngineKind::Standby
+            && depends_on_replicas(self.settings.node.as_str(), contents, &down_nodes)
+        {
+            self.replicas =
+                Some(self.gatherer.gather_replicas(&streams::HOLDER_MANAGED_STREAMS, &down_nodes).await);
+        } else {
+            self.copy_awaited_since = None;
         }
     }
 
@@ -593,6 +628,10 @@ impl NimsforestFailoverController {
             group: observed.cluster.view.meta_group.as_ref(),
             down_nodes: &self.down_nodes.names(),
             contents,
+            replicas: self.replicas.as_ref(),
+            awaits_copies: self
+                .copy_awaited_since
+                .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < COPY_TIMEOUT),
             failed_starts: observed.nimsforest.runs.failures,
             awaits_leader_transfer: self
                 .leader_transfer_since
@@ -609,6 +648,12 @@ impl NimsforestFailoverController {
             // An expired timeout does not mean that a scale-up has failed, because it also runs during a scale-down.
             NimsforestFailoverAction::Start => {
                 self.has_scale_up_failed = scale_up_before_start(&inputs).is_some();
+                if self.last_action != Some(NimsforestFailoverAction::Start) {
+                    self.report_kept_leaderships(&inputs);
+                }
+            }
+            NimsforestFailoverAction::Wait(FailoverWaitReason::ReplicaCopy(_)) => {
+                self.copy_awaited_since.get_or_insert(SystemClock.boottime());
             }
             _ => {}
         }
@@ -650,6 +695,18 @@ impl NimsforestFailoverController {
             stop_nimsforest(&self.supervisor_tx, pid, KILL_DELAY);
         }
         self.last_action = Some(action);
+    }
+
+    fn report_kept_leaderships(&self, inputs: &FailoverInputs<'_>) {
+        for description in describe_kept_leaderships(inputs) {
+            let forest = &self.settings.forest;
+            let message = format!(
+                "NimsForest starts although {description}; run `morpheus stream verify {forest} --repair`"
+            );
+            tracing::warn!("{message}");
+            // Sending fails only while the agent shuts down.
+            let _ = self.events.send(message);
+        }
     }
 
     /// Turns a stop for a change of nodes into a wait until the memory state has moved. The commands that request a

@@ -9,10 +9,11 @@
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::nats::monitor::RaftGroup;
+use forest_core::streams::choose_leader;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
+use forest_jetstream::leadership::{GroupName, GroupReport};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -25,13 +26,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The Raft group of a stream, or of one of its consumers.
-#[derive(Debug)]
-struct GroupName<'a> {
-    stream: &'a str,
-    consumer: Option<&'a str>,
-}
-
 /// Moves the leaders off `stopping_nodes`, all at once. NimsForest must be idle, and its input paused.
 ///
 /// Only the transfer of `RIVER` can cost a webhook, so it comes last, with webhooks held. They stay held until the result
@@ -42,15 +36,15 @@ pub(super) async fn evacuate_leaders(
     webhooks: &WebhookHandle,
 ) -> WebhookHold {
     let observers = streams::fetch_observer_names(nats).await.unwrap_or_default();
-    let mut groups = vec![GroupName { stream: HUMUS, consumer: Some(DECOMPOSER) }];
-    groups.extend(observers.iter().map(|name| GroupName { stream: RIVER, consumer: Some(name) }));
+    let mut groups = vec![GroupName::consumer(HUMUS, DECOMPOSER)];
+    groups.extend(observers.iter().map(|name| GroupName::consumer(RIVER, name)));
     for stream in HOLDER_MANAGED_STREAMS.into_iter().filter(|stream| *stream != RIVER) {
-        groups.push(GroupName { stream, consumer: None });
+        groups.push(GroupName::stream(stream));
     }
     join_all(groups.iter().map(|group| evacuate_group(nats, group, stopping_nodes))).await;
 
     let hold = webhooks.hold().await;
-    evacuate_group(nats, &GroupName { stream: RIVER, consumer: None }, stopping_nodes).await;
+    evacuate_group(nats, &GroupName::stream(RIVER), stopping_nodes).await;
     hold
 }
 
@@ -61,7 +55,7 @@ pub(super) async fn evacuate_leaders(
 pub(super) async fn leads_input(nats: &NatsClient, node: &str) -> NatsResult<bool> {
     let observers = hedge_request(|| streams::fetch_observers(nats)).await?;
     let mut groups: Vec<_> = observers.into_iter().filter_map(|observer| observer.cluster).collect();
-    groups.push(hedge_request(|| streams::fetch_raft_group(nats, RIVER, None)).await?);
+    groups.push(nats.group_report(GroupName::stream(RIVER)).await?.group);
 
     Ok(groups.iter().any(|group| group.leader == node && !group.replicas.is_empty()))
 }
@@ -76,16 +70,16 @@ async fn evacuate_group(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes
 
 /// Asks the leader of `group` to step down if it is on one of `stopping_nodes`, and waits until another one responds.
 async fn transfer_once(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes: &[&str]) -> NatsResult<()> {
-    let fetch = || hedge_request(|| streams::fetch_raft_group(nats, group.stream, group.consumer));
+    let fetch = || nats.group_report(*group);
 
     let poller = Poller::new(FOLLOWER_TIMEOUT, POLL_INTERVAL);
     let (previous_leader, successor) = loop {
         let state = fetch().await?;
-        if !stopping_nodes.contains(&state.leader.as_str()) {
+        if !stopping_nodes.contains(&state.group.leader.as_str()) {
             return Ok(());
         }
         if let Some(successor) = choose_successor(&state, stopping_nodes) {
-            break (state.leader.clone(), successor.to_owned());
+            break (state.group.leader.clone(), successor.to_owned());
         }
         if !poller.pause().await {
             return Ok(());
@@ -97,20 +91,20 @@ async fn transfer_once(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes:
     let poller = Poller::without_timeout(POLL_INTERVAL);
     loop {
         poller.pause().await;
-        let leader = fetch().await?.leader;
+        let leader = fetch().await?.group.leader;
         if !leader.is_empty() && leader != previous_leader {
             return Ok(());
         }
     }
 }
 
-/// Returns a current follower of `group` that keeps running.
-pub(super) fn choose_successor<'a>(group: &'a RaftGroup, stopping_nodes: &[&str]) -> Option<&'a str> {
-    if group.desired.is_some() {
+/// Returns a follower that keeps running and may lead. There is no time to ask the followers themselves.
+pub(super) fn choose_successor<'a>(report: &'a GroupReport, stopping_nodes: &[&str]) -> Option<&'a str> {
+    if report.group.desired.is_some() {
         return None;
     }
-    let current = group.replicas.iter().filter(|peer| peer.is_in_sync());
-    current.map(|peer| peer.name.as_str()).find(|node| !stopping_nodes.contains(node))
+    let followers = report.followers().filter(|follower| !stopping_nodes.contains(&follower.node));
+    choose_leader(followers, 0).ok()
 }
 
 #[cfg(test)]
@@ -123,13 +117,13 @@ mod tests {
     fn leader_moves_only_to_a_current_follower_that_keeps_running() {
         let replicas =
             json!([{"name": "n2", "current": true}, {"name": "n3"}, {"name": "n4", "current": true}]);
-        let mut group: RaftGroup =
-            serde_json::from_value(json!({"leader": "n1", "replicas": replicas})).unwrap();
+        let mut report: GroupReport =
+            serde_json::from_value(json!({"cluster": {"leader": "n1", "replicas": replicas}})).unwrap();
 
-        assert_eq!(choose_successor(&group, &["n1", "n2"]), Some("n4"));
-        assert_eq!(choose_successor(&group, &["n1", "n2", "n4"]), None);
+        assert_eq!(choose_successor(&report, &["n1", "n2"]), Some("n4"));
+        assert_eq!(choose_successor(&report, &["n1", "n2", "n4"]), None);
 
-        group.desired = Some(json!({}));
-        assert_eq!(choose_successor(&group, &["n1"]), None);
+        report.group.desired = Some(json!({}));
+        assert_eq!(choose_successor(&report, &["n1"]), None);
     }
 }

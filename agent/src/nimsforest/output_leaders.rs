@@ -14,14 +14,15 @@
 //! no replica, which takes more than three nodes, another standby becomes the leader. The same pause also serves to move
 //! the leaders of `RIVER` and its consumers off that node ([`super::leader_evacuation`]).
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
 use async_nats::client::RequestErrorKind;
 use forest_basics::wait::Poller;
-use forest_core::streams::{MIN_NODES_FOR_FAILOVER, StreamInventory};
+use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
@@ -32,7 +33,7 @@ use tokio::time::timeout;
 use super::drain::NimsforestInput;
 use super::leader_evacuation::{evacuate_leaders, leads_input};
 use super::stream_status::StreamStatus;
-use super::streams::{self, HUMUS, SOIL, has_current_replica_on};
+use super::streams::{self, HUMUS, SOIL};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::node::ObservedNodeState;
@@ -125,8 +126,9 @@ impl<'a> OutputLeaderKeeper<'a> {
         let active_node = self.gatherer.settings.node.as_str();
         let mut transfers = Vec::new();
         for stream in outputs {
-            if let Some(successor) = choose_successor(stream, active_node, stopping_node) {
-                transfers.push((stream, successor));
+            let successors = list_successors(stream, active_node, stopping_node);
+            if !successors.is_empty() {
+                transfers.push((stream, successors));
             }
         }
         if transfers.is_empty() && stopping_node.is_none() {
@@ -153,22 +155,24 @@ impl<'a> OutputLeaderKeeper<'a> {
         self.retry_delay = (self.retry_delay * RETRY_DELAY_FACTOR).min(MAX_RETRY_DELAY);
     }
 
-    /// Pauses NimsForest's input, and gives each stream in `transfers` the leader that it is paired with. Then takes the
-    /// other leaders off `stopping_node`.
+    /// Pauses NimsForest's input, and gives each stream in `transfers` one of the leaders that it is paired with. Then
+    /// takes the other leaders off `stopping_node`.
     async fn transfer_when_idle(
         &mut self,
-        transfers: &[(&StreamStatus, &str)],
+        transfers: &[(&StreamStatus, Vec<&str>)],
         stopping_node: Option<&str>,
     ) -> anyhow::Result<()> {
-        // The pause does not wait for the inventory, so that NimsForest queues little of the backlog after a start.
-        let (drained, inventory) =
-            tokio::join!(self.input.pause_until_idle(IDLE_TIMEOUT), self.gatherer.gather_current());
-        drained.context("NimsForest did not become idle")?;
+        self.input.pause_until_idle(IDLE_TIMEOUT).await.context("NimsForest did not become idle")?;
+        let replicas = self.gatherer.gather_replicas(&[HUMUS, SOIL], &BTreeSet::new()).await;
 
         let nats = &self.input.connect().await?;
         let mut result = Ok(());
-        for (stream, successor) in transfers {
-            result = result.and(transfer_leader(nats, &inventory, stream, successor).await);
+        for (stream, successors) in transfers {
+            let transfer = match stream.choose_leader(successors.iter().copied(), Some(&replicas)) {
+                Ok(successor) => transfer_leader(nats, &stream.name, successor).await,
+                Err(refusal) => Err(anyhow::anyhow!("{} keeps its leader, because {refusal}", stream.name)),
+            };
+            result = result.and(transfer);
         }
 
         if let Some(node) = stopping_node.filter(|_| result.is_ok()) {
@@ -179,40 +183,29 @@ impl<'a> OutputLeaderKeeper<'a> {
     }
 }
 
-/// Returns the node that should take over as the leader of `stream`, or `None` if the leader should stay for now.
-pub(super) fn choose_successor<'a>(
+/// Returns the nodes that should take over as the leader of `stream`, in the order of preference. There are none if the
+/// leader should stay for now, so that NimsForest's input is not paused in vain.
+pub(super) fn list_successors<'a>(
     stream: &'a StreamStatus,
     active_node: &'a str,
     stopping_node: Option<&str>,
-) -> Option<&'a str> {
-    let leader = stream.leader.as_deref()?;
+) -> Vec<&'a str> {
+    let Some(leader) = stream.leader.as_deref() else { return Vec::new() };
     if leader == active_node || stream.is_reconfiguring {
-        return None;
-    }
-    if has_current_replica_on(stream, active_node) {
-        return Some(active_node);
-    }
-    if stopping_node != Some(leader) {
-        return None;
+        return Vec::new();
     }
 
-    let (follower, _) = stream.followers.iter().find(|(_, is_current)| *is_current)?;
-    Some(follower)
+    let mut successors = vec![active_node];
+    if stopping_node == Some(leader) {
+        let followers = stream.followers.iter().map(|(node, _)| node.as_str());
+        successors.extend(followers.filter(|node| *node != active_node));
+    }
+    successors.retain(|node| stream.has_current_replica_on(node));
+    successors
 }
 
-/// Makes `successor` the leader of `stream`, and waits until it responds as such.
-async fn transfer_leader(
-    nats: &NatsClient,
-    inventory: &StreamInventory,
-    stream: &StreamStatus,
-    successor: &str,
-) -> anyhow::Result<()> {
-    let name = &stream.name;
-    ensure!(
-        has_intact_replica(inventory, stream, successor),
-        "the replica of {name} on {successor} may be incomplete"
-    );
-
+/// Makes `successor` the leader of the stream `name`, and waits until it responds as such.
+async fn transfer_leader(nats: &NatsClient, name: &str, successor: &str) -> anyhow::Result<()> {
     // The request can be dropped, and another replica can win the election.
     let attempt = || async {
         let current = hedge_request(|| streams::fetch_stream(nats, name)).await?;
@@ -228,17 +221,6 @@ async fn transfer_leader(
 
     tracing::info!("moved the leader of {name} to {successor}");
     Ok(())
-}
-
-/// Returns whether the replica of `stream` on `node` is fit to lead. Readers and new replicas get the leader's data.
-pub(super) fn has_intact_replica(inventory: &StreamInventory, stream: &StreamStatus, node: &str) -> bool {
-    let Some(listed) = inventory.stream(&stream.name) else { return false };
-    let Some(replica) = listed.replication.replica_on(node) else { return false };
-    let Some(contents) = replica.contents else { return false };
-
-    // The server can call a new replica current while it is still empty.
-    let is_unfilled = contents.last_seq == 0 && stream.last_seq > 0;
-    replica.suspicion.is_none() && !is_unfilled
 }
 
 /// Asks the active node to take the leaders of NimsForest's streams off this node's standby server, which is about to stop.
@@ -306,9 +288,6 @@ async fn fetch_output_streams(nats: &NatsClient) -> NatsResult<Vec<StreamStatus>
 
 #[cfg(test)]
 mod tests {
-    use forest_core::streams::{AssignedStreams, ReplicaSuspicion, StreamServerResponses};
-    use serde_json::json;
-
     use super::*;
 
     /// Returns a stream that `n1` leads. The replica on `n2` is behind, and that on `n3` is current.
@@ -324,43 +303,22 @@ mod tests {
 
     #[test]
     fn active_node_takes_over_once_its_replica_is_current() {
-        assert_eq!(choose_successor(&humus(), "n3", None), Some("n3"));
-        assert_eq!(choose_successor(&humus(), "n2", None), None);
-        assert_eq!(choose_successor(&humus(), "n1", None), None);
+        assert_eq!(list_successors(&humus(), "n3", None), ["n3"]);
+        assert!(list_successors(&humus(), "n2", None).is_empty());
+        assert!(list_successors(&humus(), "n1", None).is_empty());
     }
 
     #[test]
     fn stream_is_left_alone_during_an_election_and_a_change_of_replicas() {
-        assert_eq!(choose_successor(&StreamStatus { leader: None, ..humus() }, "n3", None), None);
-        assert_eq!(choose_successor(&StreamStatus { is_reconfiguring: true, ..humus() }, "n3", None), None);
+        assert!(list_successors(&StreamStatus { leader: None, ..humus() }, "n3", None).is_empty());
+        assert!(list_successors(&StreamStatus { is_reconfiguring: true, ..humus() }, "n3", None).is_empty());
     }
 
     #[test]
     fn standby_takes_over_only_from_a_standby_that_stops() {
-        assert_eq!(choose_successor(&humus(), "n4", Some("n1")), Some("n3"));
-        assert_eq!(choose_successor(&humus(), "n4", Some("n2")), None);
-        assert_eq!(choose_successor(&humus(), "n4", None), None);
-        assert_eq!(choose_successor(&humus(), "n1", Some("n1")), None);
-    }
-
-    #[test]
-    fn empty_unread_and_suspect_replicas_may_not_lead() {
-        let peers = json!([{"name": "n2", "current": true}, {"name": "n3", "current": true}]);
-        let mut responses = StreamServerResponses::default();
-        for (node, last_seq) in [("n1", 9), ("n2", 0)] {
-            let stream = json!({
-                "name": HUMUS, "config": {"num_replicas": 3}, "cluster": {"leader": "n1", "replicas": peers},
-                "state": {"last_seq": last_seq, "messages": last_seq},
-            });
-            let jsz = json!({"account_details": [{"name": "$G", "stream_detail": [stream]}]});
-            responses.servers.insert(node.to_owned(), serde_json::from_value(jsz).unwrap());
-        }
-        let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed([].into()));
-
-        let are_intact = ["n1", "n2", "n3"].map(|node| has_intact_replica(&inventory, &humus(), node));
-        assert_eq!(are_intact, [true, false, false]);
-
-        inventory.streams[0].replication.replicas[0].suspicion = Some(ReplicaSuspicion::MessageCount);
-        assert!(!has_intact_replica(&inventory, &humus(), "n1"));
+        assert_eq!(list_successors(&humus(), "n4", Some("n1")), ["n3"]);
+        assert!(list_successors(&humus(), "n4", Some("n2")).is_empty());
+        assert!(list_successors(&humus(), "n4", None).is_empty());
+        assert!(list_successors(&humus(), "n1", Some("n1")).is_empty());
     }
 }

@@ -13,7 +13,7 @@
 //!
 //! - It never starts while another instance runs, or on a node that is not a current member of the meta group.
 //! - It starts only after its old consumers have been deleted and the standby server has transferred its leaderships.
-//!   `output_leaders` takes two of them back afterwards.
+//!   `output_leaders` takes two of them back afterwards. A leadership stays if only damaged replicas could take it.
 //! - Only the lease holder deletes consumers or changes replicas.
 //! - No stream loses a replica while NimsForest runs, and the streams that it writes to gain none.
 //! - `decomposer` is never deleted, and no server is peer-removed.
@@ -22,6 +22,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use forest_core::streams::MIN_NODES_FOR_FAILOVER;
+use forest_core::streams::{LeaderRefusal, StreamInventory};
 use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
 use forest_jetstream::system::MetaGroup;
 
@@ -73,6 +74,10 @@ pub struct FailoverInputs<'a> {
     /// NimsForest's streams and consumers, and the leader lease stream. Other nodes than the lease holder query them
     /// only while the holder is down.
     pub contents: Option<&'a NimsforestStreamAndConsumerState>,
+    /// What the servers report on their own replicas of those streams, if a leader may have to be chosen.
+    pub replicas: Option<&'a StreamInventory>,
+    /// Whether a transfer should still wait for a replica that counts as current but lacks the newest messages.
+    pub awaits_copies: bool,
     /// Number of consecutive failed runs of NimsForest on this node.
     pub failed_starts: u32,
     /// Whether a planned stop of NimsForest should still wait for meta leadership to move away.
@@ -149,6 +154,8 @@ pub enum FailoverWaitReason {
     MemoryStateMove,
     /// The named stream has no leader, has a lagging replica, or is being changed.
     StreamUnsettled(String),
+    /// The replica of the named stream that should take over lacks the newest messages.
+    ReplicaCopy(String),
     /// A subscriber is still bound to NimsForest's `decomposer` consumer.
     DecomposerBound,
     /// No other node is current in the meta group and could take over a leadership.
@@ -571,8 +578,8 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
     {
         return Err(action);
     }
-    let target = transfer_leaderships(inputs, group, contents)?;
-    scale_down_degraded_river(group, contents, target)?;
+    transfer_leaderships(inputs, group, contents)?;
+    scale_down_degraded_river(inputs, group, contents)?;
     Ok(NimsforestFailoverAction::Start)
 }
 
@@ -602,66 +609,128 @@ fn replica_nodes(stream: &StreamStatus) -> impl Iterator<Item = &String> {
     stream.leader.iter().chain(stream.followers.iter().map(|(node, _)| node))
 }
 
-/// Transfers all leaderships off this server, which is about to stop briefly. Returns the node that receives them.
-/// `Err` holds the next action.
-fn transfer_leaderships<'a>(
+/// Returns whether the plan of the standby server on `local_node` may have to choose the leader of a stream.
+pub(super) fn depends_on_replicas(
+    local_node: &str,
+    contents: &NimsforestStreamAndConsumerState,
+    down_nodes: &BTreeSet<String>,
+) -> bool {
+    let mut replicated = contents.streams.iter().filter(|stream| stream.replicas > 1);
+    leads_decomposer(local_node, contents)
+        || replicated.any(|stream| {
+            stream.leader.as_deref() == Some(local_node)
+                || (stream.name == RIVER
+                    && replica_nodes(stream)
+                        .any(|node| down_nodes.contains(node) || !stream.has_current_replica_on(node)))
+        })
+}
+
+fn leads_decomposer(node: &str, contents: &NimsforestStreamAndConsumerState) -> bool {
+    contents.decomposer.as_ref().is_some_and(|decomposer| decomposer.leader.as_deref() == Some(node))
+}
+
+/// Returns the peers that can take over this server's leaderships. Those with a replica of `RIVER` come first.
+fn receiving_peers<'a>(
     inputs: &'a FailoverInputs<'_>,
+    contents: &NimsforestStreamAndConsumerState,
+) -> Vec<&'a str> {
+    let mut peers: Vec<_> = current_peers(inputs).map(String::as_str).collect();
+    peers.sort_by_key(|node| !contents.stream(RIVER).is_some_and(|river| river.has_replica_on(node)));
+    peers
+}
+
+/// Returns the peer that should lead `stream`, or `None` if waiting would not make any of them fit. `Err` holds the wait.
+fn choose_stream_leader<'a>(
+    inputs: &FailoverInputs<'_>,
+    stream: &StreamStatus,
+    peers: &[&'a str],
+) -> Result<Option<&'a str>, NimsforestFailoverAction> {
+    let reason = match stream.choose_leader(peers.iter().copied(), inputs.replicas) {
+        Ok(peer) => return Ok(Some(peer)),
+        Err(LeaderRefusal::NotCurrent) => FailoverWaitReason::StreamUnsettled(stream.name.clone()),
+        Err(LeaderRefusal::Incomplete) if inputs.awaits_copies => {
+            FailoverWaitReason::ReplicaCopy(stream.name.clone())
+        }
+        Err(LeaderRefusal::Incomplete | LeaderRefusal::Suspect | LeaderRefusal::NoCandidate) => {
+            return Ok(None);
+        }
+    };
+    Err(NimsforestFailoverAction::Wait(reason))
+}
+
+/// Transfers the leaderships off this server, which is about to stop briefly. One that no peer may take stays here, and
+/// continues on NimsForest's embedded server. `Err` holds the next action.
+fn transfer_leaderships(
+    inputs: &FailoverInputs<'_>,
     group: &MetaGroup,
     contents: &NimsforestStreamAndConsumerState,
-) -> Result<&'a str, NimsforestFailoverAction> {
-    let river: BTreeSet<&String> = contents.stream(RIVER).into_iter().flat_map(replica_nodes).collect();
-    let Some(target) =
-        current_peers(inputs).find(|node| river.contains(node)).or_else(|| current_peers(inputs).next())
-    else {
+) -> Result<(), NimsforestFailoverAction> {
+    let transfer =
+        |raft_group, peer: &str| Err(NimsforestFailoverAction::TransferLeader(raft_group, peer.to_owned()));
+
+    let peers = receiving_peers(inputs, contents);
+    let Some(first_peer) = peers.first() else {
         return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
     };
-
-    let transfer = |raft_group| Err(NimsforestFailoverAction::TransferLeader(raft_group, target.clone()));
     if group.leader == inputs.local_node {
-        return transfer(RaftGroupId::Meta);
+        return transfer(RaftGroupId::Meta, first_peer);
     }
 
-    for stream in contents.streams.iter().filter(|stream| stream.leader.as_deref() == Some(inputs.local_node))
-    {
-        // A stream without a replica on the target node stays here and continues on NimsForest's embedded server.
-        match stream.followers.iter().find(|(node, _)| node == target) {
-            Some((_, true)) => return transfer(RaftGroupId::Stream(stream.name.clone())),
-            Some((_, false)) => {
-                return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::StreamUnsettled(
-                    stream.name.clone(),
-                )));
-            }
-            None => {}
+    for stream in &contents.streams {
+        if stream.leader.as_deref() == Some(inputs.local_node)
+            && let Some(peer) = choose_stream_leader(inputs, stream, &peers)?
+        {
+            return transfer(RaftGroupId::Stream(stream.name.clone()), peer);
         }
     }
 
-    let is_leader = |decomposer: &super::streams::NimsforestDecomposerConsumerState| {
-        decomposer.leader.as_deref() == Some(inputs.local_node)
-    };
-    let is_replicated = contents.stream(HUMUS).is_some_and(|humus| humus.replicas > 1);
-    if is_replicated && contents.decomposer.as_ref().is_some_and(is_leader) {
-        return transfer(RaftGroupId::Decomposer);
+    // A consumer's leader delivers from its own replica of the stream.
+    if leads_decomposer(inputs.local_node, contents)
+        && let Some(humus) = contents.stream(HUMUS).filter(|humus| humus.replicas > 1)
+        && let Some(peer) = choose_stream_leader(inputs, humus, &peers)?
+    {
+        return transfer(RaftGroupId::Decomposer, peer);
     }
-    Ok(target.as_str())
+    Ok(())
 }
 
-/// Scales `RIVER` down to its replica on `target` if a node with a replica is down, so that creating a consumer needs no
-/// election. `Err` holds the next action.
+/// Describes each stream that this server still leads at the start of NimsForest, because the other replicas are damaged.
+pub(super) fn describe_kept_leaderships(inputs: &FailoverInputs<'_>) -> Vec<String> {
+    let Some(contents) = inputs.contents else { return Vec::new() };
+    let peers = receiving_peers(inputs, contents);
+
+    let mut descriptions = Vec::new();
+    for stream in contents.streams.iter().filter(|stream| stream.leader.as_deref() == Some(inputs.local_node))
+    {
+        if let Err(refusal @ (LeaderRefusal::Suspect | LeaderRefusal::Incomplete)) =
+            stream.choose_leader(peers.iter().copied(), inputs.replicas)
+        {
+            descriptions.push(format!("the leader of {} stays on this node, because {refusal}", stream.name));
+        }
+    }
+    descriptions
+}
+
+/// Scales `RIVER` down to its replica on a peer if a node with a replica is down, so that creating a consumer needs no
+/// election. It keeps its replicas if that one would be damaged. `Err` holds the next action.
 fn scale_down_degraded_river(
+    inputs: &FailoverInputs<'_>,
     group: &MetaGroup,
     contents: &NimsforestStreamAndConsumerState,
-    target: &str,
 ) -> Result<(), NimsforestFailoverAction> {
     let Some(river) = contents.stream(RIVER).filter(|stream| stream.replicas > 1) else { return Ok(()) };
     if replica_nodes(river).all(|node| group.has_current_member(node)) {
         return Ok(());
     }
 
-    if river.leader.as_deref() != Some(target) {
+    let Some(peer) = choose_stream_leader(inputs, river, &receiving_peers(inputs, contents))? else {
+        return Ok(());
+    };
+    if river.leader.as_deref() != Some(peer) {
         let raft_group = RaftGroupId::Stream(RIVER.to_owned());
-        return Err(NimsforestFailoverAction::TransferLeader(raft_group, target.to_owned()));
+        return Err(NimsforestFailoverAction::TransferLeader(raft_group, peer.to_owned()));
     }
-    Err(NimsforestFailoverAction::MoveReplicas([(RIVER.to_owned(), single_replica_on(target))].into()))
+    Err(NimsforestFailoverAction::MoveReplicas([(RIVER.to_owned(), single_replica_on(peer))].into()))
 }
 
 #[cfg(test)]

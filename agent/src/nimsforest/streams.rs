@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::nats::monitor::{ConsumerInfo, JetStreamListPage, RaftGroup, StreamInfo};
+use forest_core::nats::monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
 use forest_core::streams::{format_name_list, is_observer_name};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
@@ -75,13 +75,6 @@ impl NimsforestStreamAndConsumerState {
     }
 }
 
-/// Returns whether `node` has a current replica of `stream`.
-#[must_use]
-pub fn has_current_replica_on(stream: &StreamStatus, node: &str) -> bool {
-    stream.leader.as_deref() == Some(node)
-        || stream.followers.iter().any(|(other, current)| other == node && *current)
-}
-
 /// Reads the state of the named streams and of NimsForest's consumers.
 ///
 /// # Errors
@@ -109,20 +102,6 @@ pub async fn fetch_stream(nats: &NatsClient, name: &str) -> NatsResult<Option<St
     let subject = format!("STREAM.INFO.{name}");
     let info = request_optional::<StreamInfo>(nats, &subject, &Value::Null, NatsApiErrorKind::StreamNotFound);
     Ok(info.await?.map(StreamStatus::from))
-}
-
-/// Returns the Raft group of `stream`, or of its `consumer`. It has no members on a standalone server.
-pub(super) async fn fetch_raft_group(
-    nats: &NatsClient,
-    stream: &str,
-    consumer: Option<&str>,
-) -> NatsResult<RaftGroup> {
-    let subject = match consumer {
-        Some(consumer) => format!("CONSUMER.INFO.{stream}.{consumer}"),
-        None => format!("STREAM.INFO.{stream}"),
-    };
-    let cluster = request(nats, &subject, &Value::Null).await?["cluster"].take();
-    Ok(nats.parse_response::<Option<RaftGroup>>(&subject, cluster)?.unwrap_or_default())
 }
 
 /// Returns the names of NimsForest's consumers on `RIVER`. It gets the names from the meta leader, because the full

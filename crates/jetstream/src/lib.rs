@@ -10,6 +10,7 @@ pub mod client;
 pub mod declared;
 pub mod error;
 pub mod hedge;
+pub mod leadership;
 pub mod liveness;
 pub mod monitor;
 pub mod mover;

@@ -165,7 +165,7 @@ async fn check_promotable(settings: &AgentSettings) -> Result<PromotionContext, 
 }
 
 fn has_lagging_replica(stream: &StreamStatus, local_node: &str) -> bool {
-    stream.has_replica_on(local_node) && !streams::has_current_replica_on(stream, local_node)
+    stream.has_replica_on(local_node) && !stream.has_current_replica_on(local_node)
 }
 
 fn too_few_nodes_fault() -> Fault {

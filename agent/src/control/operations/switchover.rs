@@ -116,7 +116,7 @@ async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
 fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node: &str) -> Option<String> {
     let has_all_replicas = |node: &String| {
         stream_state.streams.len() == HOLDER_MANAGED_STREAMS.len()
-            && stream_state.streams.iter().all(|stream| streams::has_current_replica_on(stream, node))
+            && stream_state.streams.iter().all(|stream| stream.has_current_replica_on(node))
     };
     let first = stream_state.streams.first()?;
     let nodes = first.leader.iter().chain(first.followers.iter().map(|(node, _)| node));

@@ -38,6 +38,8 @@ use crate::servers::ingress::{ingress_monitor_address, ingress_server_name};
 /// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
 /// in which the health server has to respond.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for reading the servers during a failover, which goes on without the reports that are late.
+const REPLICA_READING_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for counting the consumers, after which they are listed.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for a server whose machine is reported as down. Its route lingers for 15 s or more. It is still asked, because
@@ -159,6 +161,27 @@ impl StreamInventoryGatherer {
             Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
         };
         StreamInventory::build(&responses, &assigned)
+    }
+
+    /// Returns an inventory of only the named `streams`, for a caller that cannot wait for the `down_nodes` or for the
+    /// traffic of other streams. It normally takes one request to each of the other servers.
+    pub async fn gather_replicas(&self, streams: &[&str], down_nodes: &BTreeSet<String>) -> StreamInventory {
+        let read = async || {
+            let mut responses = self.read_servers_except(down_nodes, REPLICA_READING_TIMEOUT).await;
+            for account in responses.servers.values_mut().flat_map(|jsz| &mut jsz.account_details) {
+                account.stream_detail.retain(|stream| streams.contains(&stream.name.as_str()));
+            }
+            responses
+        };
+
+        let responses = read().await;
+        let names = streams.iter().map(|name| (*name).to_owned()).collect();
+        let mut inventory = StreamInventory::build(&responses, &without_consumers(names));
+        if responses.has_unequal_counts() {
+            pause_between_readings().await;
+            inventory.mark_unequal_counts(&responses, &read().await);
+        }
+        inventory
     }
 
     /// Waits for up to three seconds until the local server considers its replicas current, if it has so many `streams`
@@ -300,12 +323,11 @@ impl StreamInventoryGatherer {
     }
 
     /// Returns a second reading if one is needed to tell a diverged replica or a failed job from traffic.
-    #[expect(clippy::disallowed_methods, reason = "the comparison needs a minimum time between the readings")]
     async fn read_again_if_in_doubt(&self, first: &StreamServerResponses) -> Option<StreamServerResponses> {
         if !first.has_unequal_counts() && !first.may_show_failed_jobs() {
             return None;
         }
-        sleep(SECOND_READING_DELAY).await;
+        pause_between_readings().await;
         Some(self.read_servers(PHASE_TIMEOUT.saturating_sub(SECOND_READING_DELAY)).await)
     }
 
@@ -358,7 +380,16 @@ impl StreamInventoryGatherer {
     }
 
     async fn read_servers(&self, time_limit: Duration) -> StreamServerResponses {
-        let peers = self.observed.borrow().share.peers().peers.clone();
+        self.read_servers_except(&BTreeSet::new(), time_limit).await
+    }
+
+    async fn read_servers_except(
+        &self,
+        skipped: &BTreeSet<String>,
+        time_limit: Duration,
+    ) -> StreamServerResponses {
+        let mut peers = self.observed.borrow().share.peers().peers.clone();
+        peers.retain(|peer| !skipped.contains(peer.id.as_str()));
         let started_at = Instant::now();
         let reader = timeout(time_limit, self.connect_reader()).await.unwrap_or_else(|_| Err(timed_out()));
         let remaining = time_limit.saturating_sub(started_at.elapsed());
@@ -652,6 +683,11 @@ async fn expire(latest: Arc<Mutex<Option<CachedInventory>>>) {
 /// Returns the ids of the peers that the health probe reports as down.
 fn down_peers(node_status: &NodeStatus) -> BTreeSet<String> {
     node_status.peers().filter(|peer| peer.is_down()).map(|peer| peer.node.clone()).collect()
+}
+
+#[expect(clippy::disallowed_methods, reason = "the comparison needs a minimum time between the readings")]
+async fn pause_between_readings() {
+    sleep(SECOND_READING_DELAY).await;
 }
 
 fn without_consumers(streams: Vec<String>) -> AssignedStreams {

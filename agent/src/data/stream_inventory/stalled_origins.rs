@@ -5,7 +5,7 @@
 //! Both 2.12.8 and 2.15.1 are affected.
 
 use forest_core::nats::monitor::StreamInfo;
-use forest_core::streams::StreamInventory;
+use forest_core::streams::{LeaderCandidate, StreamInventory, choose_leader};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 
@@ -69,7 +69,10 @@ pub(crate) fn safe_successor(info: &StreamInfo) -> Option<&str> {
     if !keeps_position || !is_steady {
         return None;
     }
-    group.replicas.first().map(|peer| peer.name.as_str())
+
+    let followers =
+        group.replicas.iter().map(|peer| LeaderCandidate::reported_by_leader(peer, &config.metadata));
+    choose_leader(followers, state.last_seq).ok()
 }
 
 #[cfg(test)]

@@ -333,6 +333,8 @@ impl ForestPropertyTestModel {
             group: in_quorum.then_some(&group),
             down_nodes: &node.presumed_down.keys().cloned().collect(),
             contents: in_quorum.then_some(&contents),
+            replicas: None,
+            awaits_copies: true,
             failed_starts: node.failed_starts,
             awaits_leader_transfer: true,
             awaits_scale_up: true,

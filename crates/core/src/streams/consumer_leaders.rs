@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 
 use super::{
-    InventoryCompleteness, InventoryConsumer, InventoryStream, LeaderTransfer, ReplicaState,
-    ReplicationState, StreamInventory,
+    InventoryCompleteness, InventoryConsumer, InventoryStream, LeaderCandidate, LeaderTransfer,
+    ReplicationState, StreamInventory, choose_leader,
 };
 use crate::nats::monitor::{ConsumerInfo, StreamDetail};
 
@@ -79,10 +79,8 @@ impl InventoryConsumer {
         }
 
         let group = &self.replication;
-        let successor = group.followers().find(|replica| {
-            replica.state == ReplicaState::Current && group.accepts_leader(&replica.node_id)
-        })?;
-        Some(&successor.node_id)
+        let fuller = group.followers().filter(|replica| group.accepts_leader(&replica.node_id));
+        choose_leader(fuller.map(LeaderCandidate::from), 0).ok()
     }
 }
 

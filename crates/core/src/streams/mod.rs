@@ -26,6 +26,7 @@ pub mod replica_count;
 mod restart;
 pub mod restore;
 pub mod sequence_gap;
+mod succession;
 mod suspended_interest;
 pub mod suspended_limits;
 pub mod suspicion;
@@ -59,6 +60,7 @@ pub use problems::{
     RemedyFacts, StreamHealthInputs, StreamHealthReport, StreamProblem, StreamProblemTracker,
 };
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker};
+pub use succession::{LeaderCandidate, LeaderRefusal, choose_leader};
 pub use suspicion::ReplicaSuspicion;
 
 /// Metadata key of a stream whose restore has not been verified yet. Its value identifies the attempt.

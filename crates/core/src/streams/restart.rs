@@ -261,7 +261,7 @@ impl ReplicaCatchUpTracker {
 impl InventoryReplica {
     /// Returns how far the replica has got according to its own server: the last sequence number of a stream, or the
     /// number of deliveries of a consumer.
-    fn own_sequence(&self) -> Option<u64> {
+    pub(super) fn own_sequence(&self) -> Option<u64> {
         self.contents.map(|contents| contents.last_seq).or(self.deliveries)
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{InventoryStream, ReplicaState};
+use super::{InventoryStream, LeaderCandidate, choose_leader};
 use crate::nats::monitor::JetStreamMetadata;
 
 /// Key in a stream's metadata for the comma-separated nodes whose replicas failed verification. Every server reports the
@@ -79,13 +79,7 @@ impl InventoryStream {
     #[must_use]
     pub fn intact_successor(&self, earlier: &Self) -> Option<&str> {
         self.suspect_leader().filter(|leader| earlier.suspect_replicas().contains(leader))?;
-        // The server can call a new replica current while it is still empty.
-        let required_seq = earlier.contents?.last_seq;
-        let successor = self.replication.followers().find(|replica| {
-            replica.suspicion.is_none()
-                && replica.state == ReplicaState::Current
-                && replica.contents.is_some_and(|contents| contents.last_seq >= required_seq)
-        });
-        successor.map(|replica| replica.node_id.as_str())
+        let followers = self.replication.followers().map(LeaderCandidate::from);
+        choose_leader(followers, earlier.contents?.last_seq).ok()
     }
 }

@@ -298,7 +298,7 @@ async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_
     cluster.servers[2].wait_for_exit().await;
     // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
     // one.
-    let is_offline = |stream: &StreamStatus| !nimsforest::has_current_replica_on(stream, "n3");
+    let is_offline = |stream: &StreamStatus| !stream.has_current_replica_on("n3");
     wait_for_streams(&api, "n3 is no longer a current replica", |observed| {
         observed.streams.iter().all(is_offline)
     })

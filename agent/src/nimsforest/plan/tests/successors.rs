@@ -80,7 +80,7 @@ impl Follower {
 
     fn replaces_leader_with_failed_gate(self) -> bool {
         let inventory = self.inventory();
-        gate::choose_successor(&inventory.streams[0].replication, |node| inventory.has_read(node)).is_some()
+        gate::choose_successor(&inventory.streams[0].replication, &[], LAST_SEQ).is_some()
     }
 
     fn replaces_stalled_leader(self) -> bool {
@@ -88,21 +88,31 @@ impl Follower {
     }
 
     fn replaces_stopping_leader(self) -> bool {
-        leader_evacuation::choose_successor(&self.stream_info().cluster.unwrap(), &["n1"]).is_some()
+        let report = serde_json::from_value(self.report(LAST_SEQ)).unwrap();
+        leader_evacuation::choose_successor(&report, &["n1"]).is_some()
     }
 
     fn leads_output(self) -> bool {
         let stream = self.stream_info().into();
-        output_leaders::choose_successor(&stream, "n2", None).is_some()
-            && output_leaders::has_intact_replica(&self.inventory(), &stream, "n2")
+        let successors = output_leaders::list_successors(&stream, "n2", None);
+        stream.choose_leader(successors, Some(&self.inventory())).is_ok()
+    }
+
+    /// Returns the failover of `n1`, which leads the stream `name`.
+    fn failover(self, name: &str) -> FailoverDecisionTestInputs {
+        let mut replicas = self.inventory();
+        name.clone_into(&mut replicas.streams[0].name);
+
+        ready_scenario(3).with(|scenario| {
+            let stream = scenario.contents.streams.iter_mut().find(|stream| stream.name == name).unwrap();
+            *stream = StreamStatus { name: name.to_owned(), replicas: 3, ..self.stream_info().into() };
+            scenario.replicas = Some(replicas);
+        })
     }
 
     /// Returns `None` if the failover waits.
     fn takes_over_in_failover(self) -> Option<bool> {
-        let mut scenario = ready_scenario(3);
-        scenario.contents.streams[2] = StreamStatus { replicas: 3, ..self.stream_info().into() };
-
-        match scenario.next_action() {
+        match self.failover(HUMUS).next_action() {
             NimsforestFailoverAction::TransferLeader(..) => Some(true),
             NimsforestFailoverAction::Start => Some(false),
             NimsforestFailoverAction::Wait(_) => None,
@@ -119,12 +129,12 @@ fn replica_takes_over_only_if_nothing_that_is_known_speaks_against_it() {
         //                              suspect gate   stalled stopping output  failover
         (Follower::Intact,             [true,   true,  true,   true,    true],  Some(true)),
         (Follower::Behind,             [false,  false, false,  false,   false], None),
-        (Follower::Offline,            [false,  false, true,   false,   false], None),
-        (Follower::Unread,             [false,  false, true,   true,    false], Some(true)),
-        (Follower::Empty,              [false,  true,  true,   true,    false], Some(true)),
-        (Follower::PartlyCopied,       [false,  true,  true,   true,    true],  Some(true)),
-        (Follower::FewerMessages,      [false,  false, true,   true,    false], Some(true)),
-        (Follower::FailedVerification, [false,  false, true,   true,    false], Some(true)),
+        (Follower::Offline,            [false,  false, false,  false,   false], None),
+        (Follower::Unread,             [false,  false, true,   true,    true],  Some(true)),
+        (Follower::Empty,              [false,  false, true,   true,    false], None),
+        (Follower::PartlyCopied,       [false,  false, true,   true,    false], None),
+        (Follower::FewerMessages,      [false,  false, true,   true,    false], Some(false)),
+        (Follower::FailedVerification, [false,  false, false,  false,   false], Some(false)),
     ];
 
     for (follower, expected, expected_in_failover) in table {
@@ -139,4 +149,36 @@ fn replica_takes_over_only_if_nothing_that_is_known_speaks_against_it() {
         assert_eq!(answers, expected, "{follower:?}");
         assert_eq!(follower.takes_over_in_failover(), expected_in_failover, "{follower:?}");
     }
+}
+
+#[test]
+fn failover_prefers_an_intact_replica_to_the_first_peer() {
+    let mut scenario = Follower::FewerMessages.failover(HUMUS);
+    scenario.contents.streams[2].followers.push(("n3".to_owned(), true));
+
+    let transfer =
+        NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(HUMUS.to_owned()), "n3".to_owned());
+    assert_eq!(scenario.next_action(), transfer);
+}
+
+#[test]
+fn failover_reports_the_leaderships_that_it_keeps() {
+    let suspect = Follower::FailedVerification.failover(HUMUS);
+    let never_copied = Follower::Empty.failover(HUMUS).with(|scenario| scenario.awaits_copies = false);
+
+    for (scenario, cause) in [(suspect, "is suspect"), (never_copied, "lacks the newest messages")] {
+        assert_eq!(scenario.next_action(), NimsforestFailoverAction::Start);
+        let descriptions = scenario.decide(describe_kept_leaderships);
+        assert!(matches!(&descriptions[..], [only] if only.contains(HUMUS) && only.ends_with(cause)));
+    }
+}
+
+#[test]
+fn degraded_river_is_not_scaled_down_to_a_suspect_replica() {
+    let mut scenario = Follower::FewerMessages.failover(RIVER).down("n3");
+    let river = &mut scenario.contents.streams[1];
+    river.leader = Some("n2".to_owned());
+    river.followers = vec![("n1".to_owned(), true), ("n3".to_owned(), false)];
+
+    assert_eq!(scenario.next_action(), NimsforestFailoverAction::Start);
 }

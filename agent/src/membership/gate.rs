@@ -21,6 +21,7 @@ use forest_core::streams::{
     StreamInventory, choose_leader, format_name_list,
 };
 use forest_jetstream::error::NatsResult;
+use forest_jetstream::leadership::{GroupName, LeaderMover};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
@@ -184,6 +185,7 @@ impl NodeGate {
     /// Checks `record` periodically, and returns when it has been replaced.
     async fn follow(&self, record: &Arc<GateRecord>) -> Result<(), Fault> {
         let mut check = GateCheck::new(self.settings.node.as_str(), &record.baseline, Instant::now());
+        let leaders = LeaderMover::default();
         let poller = Poller::without_timeout(RECHECK_INTERVAL);
         let next = loop {
             poller.pause().await;
@@ -208,7 +210,7 @@ impl NodeGate {
                 }
                 GateVerdict::Passed => break None,
                 GateVerdict::Failed(_) | GateVerdict::Waiting(_) if record.failure.is_some() => {
-                    if let Err(err) = self.give_up_leadership(&inventory).await {
+                    if let Err(err) = self.give_up_leadership(&leaders, &inventory).await {
                         tracing::debug!("failed to move leadership off this node: {err}");
                     }
                 }
@@ -224,7 +226,7 @@ impl NodeGate {
     }
 
     /// Hands every group that this node leads to an intact replica, because readers and new replicas get the leader's data.
-    async fn give_up_leadership(&self, earlier: &StreamInventory) -> NatsResult<()> {
+    async fn give_up_leadership(&self, leaders: &LeaderMover, earlier: &StreamInventory) -> NatsResult<()> {
         let node = Some(self.settings.node.as_str());
         let failed = self.failed_nodes().await;
         // Under traffic, a follower can only be expected to have what the stream had in an earlier reading.
@@ -234,6 +236,7 @@ impl NodeGate {
             successor.filter(|_| group.leader.as_deref() == node)
         };
 
+        let nats = self.streams.connect().await?;
         let mut result = Ok(());
         for stream in &inventory.streams {
             // NimsForest's failover places its own leaders.
@@ -244,13 +247,12 @@ impl NodeGate {
 
             let contents = earlier.stream(name).and_then(|earlier| earlier.contents).unwrap_or_default();
             if let Some(successor) = successor(&stream.replication, contents.last_seq) {
-                result = result.and(self.streams.transfer_stream_leader(name, successor).await.map(drop));
+                result = result.and(leaders.transfer_with_sources(&nats, name, successor).await.map(drop));
             }
             for consumer in &stream.consumers {
                 if let Some(successor) = successor(&consumer.replication, 0) {
-                    let nats = self.streams.connect().await?;
-                    result =
-                        result.and(nats.transfer_leadership(name, Some(&consumer.name), successor).await);
+                    let group = GroupName::consumer(name, &consumer.name);
+                    result = result.and(leaders.transfer(&nats, group, successor).await.map(drop));
                 }
             }
         }

@@ -13,6 +13,7 @@ use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::streams::StreamInventory;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
+use forest_jetstream::leadership::{GroupName, LeaderMover};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{
     MoveStatus, ReplicaCountGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
@@ -40,7 +41,6 @@ use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
 use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
-use super::transfer_pacing::StreamTransferPacer;
 use super::watchdog::{run_watchdog, wait_for};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
@@ -88,7 +88,7 @@ struct NimsforestFailoverController {
     /// Nodes that must become meta leader once, so that they snapshot the meta group's state. See
     /// [`LeaderLease::requested_meta_leader`].
     pending_leaders: PendingMetaLeaderTransfers,
-    transfer_pacer: StreamTransferPacer,
+    leaders: LeaderMover,
     monitor: Option<MonitoringClient>,
     /// Time since which a planned stop of NimsForest has been waiting for meta leadership to move away.
     leader_transfer_since: Option<Duration>,
@@ -184,7 +184,7 @@ pub async fn run_failover_controller(
         down_nodes: DownNodeDetector::default(),
         last_promote_request: None,
         pending_leaders: PendingMetaLeaderTransfers::default(),
-        transfer_pacer: StreamTransferPacer::default(),
+        leaders: LeaderMover::default(),
         monitor: MonitoringClient::new(CONNECT_TIMEOUT).ok(),
         leader_transfer_since: None,
         witness_awaited_since: None,
@@ -213,6 +213,10 @@ pub async fn run_failover_controller(
                     NimsforestFailoverAction::AcquireLease
                         | NimsforestFailoverAction::DeleteOldConsumers
                         | NimsforestFailoverAction::MoveReplicas(_)
+                        | NimsforestFailoverAction::TransferLeader(
+                            RaftGroupId::Stream(_) | RaftGroupId::Decomposer,
+                            _
+                        )
                 )
             );
             if !is_next_action_due || controller.last_action == previous_action {
@@ -679,7 +683,6 @@ impl NimsforestFailoverController {
         }
         let action = self.defer_unprepared_stop(action, nodes, pid);
         let action = self.defer_start_for_witness(action, observed.share.cluster_record());
-        let action = self.transfer_pacer.defer_repeated_transfer(action, SystemClock.boottime());
 
         let role = role_for_action(&action, process, &lease_state, previous_role, pid);
         let is_operational = observed.nimsforest.runs.startup().is_some_and(|startup| startup.operational);
@@ -848,12 +851,10 @@ impl NimsforestFailoverController {
             }
             NimsforestFailoverAction::DeleteOldConsumers => streams::delete_observers(nats).await.map(drop),
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, target) => {
-                nats.transfer_leadership(HUMUS, Some(DECOMPOSER), target).await
+                self.leaders.transfer(nats, GroupName::consumer(HUMUS, DECOMPOSER), target).await.map(drop)
             }
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(stream), target) => {
-                nats.transfer_leadership(stream, None, target).await?;
-                self.transfer_pacer.note_step_down(stream);
-                Ok(())
+                self.leaders.transfer(nats, GroupName::stream(stream), target).await.map(drop)
             }
             NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, target) => {
                 let Some(key) = observed.share.node_key() else {

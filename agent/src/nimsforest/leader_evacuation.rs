@@ -3,8 +3,8 @@
 //! A stopping server hands its leaderships over too, but at a moment when a webhook may be on its way to `RIVER`, and to a
 //! random follower. That can be the next active node, which would then have to pass them on one by one while webhooks wait.
 //!
-//! Each group gets one attempt, because a transfer that is repeated at once can never succeed
-//! ([`super::transfer_pacing`]). A leader that stays costs only time, as [`super::plan`] checks them all before a start.
+//! Each group gets one attempt, because a failed transfer needs a pause. A leader that stays costs only time,
+//! as [`super::plan`] checks them all before a start.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use forest_core::streams::choose_leader;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
-use forest_jetstream::leadership::{GroupName, GroupReport};
+use forest_jetstream::leadership::{GroupName, GroupReport, LeaderMover};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -32,6 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// is dropped.
 pub(super) async fn evacuate_leaders(
     nats: &NatsClient,
+    leaders: &LeaderMover,
     stopping_nodes: &[&str],
     webhooks: &WebhookHandle,
 ) -> WebhookHold {
@@ -41,10 +42,10 @@ pub(super) async fn evacuate_leaders(
     for stream in HOLDER_MANAGED_STREAMS.into_iter().filter(|stream| *stream != RIVER) {
         groups.push(GroupName::stream(stream));
     }
-    join_all(groups.iter().map(|group| evacuate_group(nats, group, stopping_nodes))).await;
+    join_all(groups.iter().map(|group| evacuate_group(nats, leaders, *group, stopping_nodes))).await;
 
     let hold = webhooks.hold().await;
-    evacuate_group(nats, &GroupName::stream(RIVER), stopping_nodes).await;
+    evacuate_group(nats, leaders, GroupName::stream(RIVER), stopping_nodes).await;
     hold
 }
 
@@ -60,8 +61,13 @@ pub(super) async fn leads_input(nats: &NatsClient, node: &str) -> NatsResult<boo
     Ok(groups.iter().any(|group| group.leader == node && !group.replicas.is_empty()))
 }
 
-async fn evacuate_group(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes: &[&str]) {
-    match timeout(TRANSFER_TIMEOUT, transfer_once(nats, group, stopping_nodes)).await {
+async fn evacuate_group(
+    nats: &NatsClient,
+    leaders: &LeaderMover,
+    group: GroupName<'_>,
+    stopping_nodes: &[&str],
+) {
+    match timeout(TRANSFER_TIMEOUT, transfer_once(nats, leaders, group, stopping_nodes)).await {
         Ok(Ok(())) => {}
         Ok(Err(err)) => tracing::info!(?group, %err, "failed to move a leader before a stop"),
         Err(_) => tracing::info!(?group, "timed out moving a leader before a stop"),
@@ -69,30 +75,22 @@ async fn evacuate_group(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes
 }
 
 /// Asks the leader of `group` to step down if it is on one of `stopping_nodes`, and waits until another one responds.
-async fn transfer_once(nats: &NatsClient, group: &GroupName<'_>, stopping_nodes: &[&str]) -> NatsResult<()> {
-    let fetch = || nats.group_report(*group);
-
+async fn transfer_once(
+    nats: &NatsClient,
+    leaders: &LeaderMover,
+    group: GroupName<'_>,
+    stopping_nodes: &[&str],
+) -> NatsResult<()> {
     let poller = Poller::new(FOLLOWER_TIMEOUT, POLL_INTERVAL);
-    let (previous_leader, successor) = loop {
-        let state = fetch().await?;
-        if !stopping_nodes.contains(&state.group.leader.as_str()) {
+    loop {
+        let report = nats.group_report(group).await?;
+        if !stopping_nodes.contains(&report.group.leader.as_str()) {
             return Ok(());
         }
-        if let Some(successor) = choose_successor(&state, stopping_nodes) {
-            break (state.group.leader.clone(), successor.to_owned());
+        if let Some(successor) = choose_successor(&report, stopping_nodes) {
+            return leaders.transfer(nats, group, successor).await.map(drop);
         }
         if !poller.pause().await {
-            return Ok(());
-        }
-    };
-    nats.transfer_leadership(group.stream, group.consumer, &successor).await?;
-
-    // A query during the change gets no response, so the first one waits too.
-    let poller = Poller::without_timeout(POLL_INTERVAL);
-    loop {
-        poller.pause().await;
-        let leader = fetch().await?.group.leader;
-        if !leader.is_empty() && leader != previous_leader {
             return Ok(());
         }
     }

@@ -42,6 +42,5 @@ mod stop_preparation;
 pub(crate) mod store_sync;
 pub mod stream_status;
 pub mod streams;
-mod transfer_pacing;
 mod watchdog;
 pub(crate) mod webhooks;

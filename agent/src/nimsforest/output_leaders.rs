@@ -26,6 +26,7 @@ use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
+use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -63,6 +64,7 @@ pub(super) struct OutputLeaderKeeper<'a> {
     input: NimsforestInput,
     gatherer: &'a StreamInventoryGatherer,
     events: &'a mpsc::UnboundedSender<String>,
+    leaders: LeaderMover,
     next_attempt_at: Instant,
     retry_delay: Duration,
 }
@@ -75,7 +77,14 @@ impl<'a> OutputLeaderKeeper<'a> {
         events: &'a mpsc::UnboundedSender<String>,
     ) -> Self {
         let input = NimsforestInput::new(address);
-        Self { input, gatherer, events, next_attempt_at: Instant::now(), retry_delay: INITIAL_RETRY_DELAY }
+        Self {
+            input,
+            gatherer,
+            events,
+            leaders: LeaderMover::default(),
+            next_attempt_at: Instant::now(),
+            retry_delay: INITIAL_RETRY_DELAY,
+        }
     }
 
     /// Serves a NimsForest that is operational. Dropping the future can leave its input paused.
@@ -169,7 +178,7 @@ impl<'a> OutputLeaderKeeper<'a> {
         let mut result = Ok(());
         for (stream, successors) in transfers {
             let transfer = match stream.choose_leader(successors.iter().copied(), Some(&replicas)) {
-                Ok(successor) => transfer_leader(nats, &stream.name, successor).await,
+                Ok(successor) => transfer_leader(nats, &self.leaders, &stream.name, successor).await,
                 Err(refusal) => Err(anyhow::anyhow!("{} keeps its leader, because {refusal}", stream.name)),
             };
             result = result.and(transfer);
@@ -177,7 +186,7 @@ impl<'a> OutputLeaderKeeper<'a> {
 
         if let Some(node) = stopping_node.filter(|_| result.is_ok()) {
             let webhooks = self.gatherer.observed.borrow().nimsforest.webhooks.clone();
-            drop(evacuate_leaders(nats, &[node], &webhooks).await);
+            drop(evacuate_leaders(nats, &self.leaders, &[node], &webhooks).await);
         }
         result
     }
@@ -205,16 +214,16 @@ pub(super) fn list_successors<'a>(
 }
 
 /// Makes `successor` the leader of the stream `name`, and waits until it responds as such.
-async fn transfer_leader(nats: &NatsClient, name: &str, successor: &str) -> anyhow::Result<()> {
+async fn transfer_leader(
+    nats: &NatsClient,
+    leaders: &LeaderMover,
+    name: &str,
+    successor: &str,
+) -> anyhow::Result<()> {
     // The request can be dropped, and another replica can win the election.
     let attempt = || async {
-        let current = hedge_request(|| streams::fetch_stream(nats, name)).await?;
-        let leader = current.and_then(|current| current.leader);
-        let leader = leader.with_context(|| format!("{name} has no leader"))?;
-        if leader != successor {
-            nats.transfer_leadership(name, None, successor).await?;
-            anyhow::bail!("{leader} still leads {name}");
-        }
+        let outcome = leaders.transfer(nats, GroupName::stream(name), successor).await?;
+        anyhow::ensure!(outcome == TransferOutcome::Confirmed, "{successor} does not lead {name}");
         Ok(())
     };
     Poller::new(ELECTION_TIMEOUT, ELECTION_POLL_INTERVAL).until(attempt).await?;

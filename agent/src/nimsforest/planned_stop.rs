@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use forest_basics::wait::Poller;
 use forest_jetstream::client::NatsClient;
+use forest_jetstream::leadership::LeaderMover;
 use tokio::sync::watch;
 
 use super::fence::stop_nimsforest;
@@ -115,7 +116,7 @@ async fn prepare_next_start(
     }
 
     let NextStart::Switchover { node, successor, .. } = next_start else { return None };
-    Some(evacuate_leaders(&nats, &[node, successor], &nimsforest.webhooks).await)
+    Some(evacuate_leaders(&nats, &LeaderMover::default(), &[node, successor], &nimsforest.webhooks).await)
 }
 
 /// Holds the webhooks that need the engine process `pid`, which may also be a standby server, and waits for the running

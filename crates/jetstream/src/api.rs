@@ -169,34 +169,13 @@ impl NatsClient {
             .map(drop)
     }
 
-    /// Asks the leader of `stream`, or of its `consumer`, to hand over to the replica on `node` unless that leads already.
-    ///
-    /// # Errors
-    /// Fails if the request is refused or times out.
-    pub async fn transfer_leadership(
-        &self,
-        stream: &str,
-        consumer: Option<&str>,
-        node: &str,
-    ) -> NatsResult<()> {
-        let (nats, stream) = self.resolve(stream).await?;
-        let subject = match consumer {
-            Some(consumer) => format!("CONSUMER.LEADER.STEPDOWN.{stream}.{consumer}"),
-            None => format!("STREAM.LEADER.STEPDOWN.{stream}"),
-        };
-        nats.step_down(&subject, node).await
-    }
-
     /// Asks the meta leader to hand over to `node` unless that leads already. This needs the system account.
     ///
     /// # Errors
     /// Fails if the request is refused or times out.
     pub async fn transfer_meta_leadership(&self, node: &str) -> NatsResult<()> {
-        self.step_down("META.LEADER.STEPDOWN", node).await
-    }
-
-    async fn step_down(&self, subject: &str, successor: &str) -> NatsResult<()> {
-        match self.jetstream_request(subject, &json!({"placement": {"preferred": successor}})).await {
+        match self.jetstream_request("META.LEADER.STEPDOWN", &json!({"placement": {"preferred": node}})).await
+        {
             Err(err) if err.is(NatsApiErrorKind::AlreadyLeader) => Ok(()),
             result => result.map(drop),
         }

@@ -17,6 +17,7 @@ use forest_core::streams::{
     StreamInventory, StreamProblem, StreamProblemTracker, StreamServerResponses,
 };
 use forest_jetstream::declared::find_drift;
+use forest_jetstream::leadership::LeaderMover;
 use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -220,6 +221,7 @@ pub async fn run_stream_monitor(
     };
     let mut status_updates = gatherer.status_updates.clone();
     let mut suspects = SuspectLeaderGuard::default();
+    let stalled_leaders = LeaderMover::default();
     let mut comparer = SequenceComparer::default();
     let mut requests = gatherer.health_requests.subscribe();
 
@@ -263,7 +265,7 @@ pub async fn run_stream_monitor(
             publish(&health, Some(report));
 
             suspects.transfer_leadership(&gatherer).await;
-            restart_stalled(&gatherer, stalled).await;
+            restart_stalled(&gatherer, &stalled_leaders, stalled).await;
 
             sleep(MIN_REQUEST_PAUSE).await;
             let _ = timeout(

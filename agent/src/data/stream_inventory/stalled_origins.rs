@@ -8,6 +8,7 @@ use forest_core::nats::monitor::StreamInfo;
 use forest_core::streams::{LeaderCandidate, StreamInventory, choose_leader};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
+use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
 
 use super::StreamInventoryGatherer;
 
@@ -34,13 +35,17 @@ pub(super) fn find_stalled(inventory: &StreamInventory) -> Vec<StalledStream> {
 
 /// Replaces the leaders of the `stalled` streams where that is possible and safe. Health reports the others as
 /// `stream_source_stalled`. A failure ends the pass, so that timeouts cannot add up.
-pub(super) async fn restart_stalled(gatherer: &StreamInventoryGatherer, stalled: Vec<StalledStream>) {
+pub(super) async fn restart_stalled(
+    gatherer: &StreamInventoryGatherer,
+    leaders: &LeaderMover,
+    stalled: Vec<StalledStream>,
+) {
     if stalled.is_empty() {
         return;
     }
     let Ok(nats) = gatherer.connect().await else { return };
     for StalledStream { stream, leader } in stalled {
-        if let Err(err) = replace_leader(&nats, &stream, &leader).await {
+        if let Err(err) = replace_leader(&nats, leaders, &stream, &leader).await {
             tracing::debug!(?stream, "failed to restart the origins of a stream: {err}");
             return;
         }
@@ -48,11 +53,18 @@ pub(super) async fn restart_stalled(gatherer: &StreamInventoryGatherer, stalled:
 }
 
 /// Transfers the leadership of `stream` if that is safe, unless the other monitoring node has replaced `leader` already.
-async fn replace_leader(nats: &NatsClient, stream: &str, leader: &str) -> NatsResult<()> {
+async fn replace_leader(
+    nats: &NatsClient,
+    leaders: &LeaderMover,
+    stream: &str,
+    leader: &str,
+) -> NatsResult<()> {
     let info = nats.stream_info(stream).await?;
     let has_same_leader = info.cluster.as_ref().is_some_and(|group| group.leader == leader);
-    if has_same_leader && let Some(successor) = safe_successor(&info) {
-        nats.transfer_leadership(stream, None, successor).await?;
+    if has_same_leader
+        && let Some(successor) = safe_successor(&info)
+        && leaders.transfer(nats, GroupName::stream(stream), successor).await? != TransferOutcome::Postponed
+    {
         tracing::warn!(?stream, "asked {successor} to lead a stream that has stopped reading its origins");
     }
     Ok(())

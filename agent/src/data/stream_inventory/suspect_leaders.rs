@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use forest_core::streams::{ConsumerLeaderTracker, InventoryStream, LeaderTransfer, StreamInventory};
 use forest_jetstream::error::NatsResult;
-use forest_jetstream::source_position::SourcePinOutcome;
+use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
 
 use super::StreamInventoryGatherer;
 
@@ -24,6 +24,7 @@ pub(super) struct SuspectLeaderGuard {
     consumer_transfers: Vec<LeaderTransfer>,
     /// Whether the previous inventory called for such a transfer. A leader reports no backlog just after its election.
     has_new_consumer_leader: bool,
+    leaders: LeaderMover,
 }
 
 impl SuspectLeaderGuard {
@@ -52,11 +53,14 @@ impl SuspectLeaderGuard {
     /// Requests the transfers that the last inventory called for. One that fails is requested again after the next.
     pub(super) async fn transfer_leadership(&mut self, gatherer: &StreamInventoryGatherer) {
         for (stream, successor) in std::mem::take(&mut self.transfers) {
-            match gatherer.transfer_stream_leader(&stream, &successor).await {
-                Ok(LeaderTransferOutcome::Requested) => {
+            let transfer = async {
+                self.leaders.transfer_with_sources(&gatherer.connect().await?, &stream, &successor).await
+            };
+            match transfer.await {
+                Ok(TransferOutcome::Confirmed | TransferOutcome::Unconfirmed) => {
                     tracing::warn!(?stream, "asked {successor} to take over from a suspect stream leader");
                 }
-                Ok(LeaderTransferOutcome::Postponed) => {}
+                Ok(TransferOutcome::Postponed) => {}
                 // The other monitoring node may have been faster.
                 Err(err) => tracing::debug!(?stream, "failed to replace a suspect stream leader: {err}"),
             }
@@ -78,38 +82,16 @@ impl SuspectLeaderGuard {
         let nats = gatherer.connect().await?;
         for LeaderTransfer { stream, consumer, to } in transfers {
             let consumer = consumer.as_deref();
-            nats.transfer_leadership(&stream, consumer, &to).await?;
+            let group = GroupName { stream: &stream, consumer };
+            if self.leaders.transfer(&nats, group, &to).await? != TransferOutcome::Confirmed {
+                return Ok(());
+            }
             tracing::info!(
                 ?stream,
                 consumer,
-                "asked {to} to lead a consumer, because its replica has more messages"
+                "{to} leads a consumer now, because its replica has more messages"
             );
         }
         Ok(())
-    }
-}
-
-/// The result of an attempt to transfer the leadership of a stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaderTransferOutcome {
-    /// The leader was asked to step down.
-    Requested,
-    /// The transfer has to wait, because it would make the stream read its sources again.
-    Postponed,
-}
-
-impl StreamInventoryGatherer {
-    /// Transfers the leadership of `stream` to `successor`, unless that has to wait.
-    pub async fn transfer_stream_leader(
-        &self,
-        stream: &str,
-        successor: &str,
-    ) -> NatsResult<LeaderTransferOutcome> {
-        let nats = self.connect().await?;
-        if nats.pin_source_positions(stream).await? == SourcePinOutcome::SourcesBehind {
-            return Ok(LeaderTransferOutcome::Postponed);
-        }
-        nats.transfer_leadership(stream, None, successor).await?;
-        Ok(LeaderTransferOutcome::Requested)
     }
 }

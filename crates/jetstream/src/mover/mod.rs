@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::client::NatsClient;
 use crate::error::NatsResult;
+use crate::leadership::LeaderMover;
 use crate::observer::ClusterObserver;
 use crate::quirks::{MIXED_VERSIONS_OBSTACLE, ReplicaProtocol};
 use crate::system;
@@ -122,6 +123,7 @@ pub struct ReplicaMover {
     nats: NatsClient,
     observer: Arc<dyn ClusterObserver>,
     options: ReplicaMoverOptions,
+    leaders: LeaderMover,
     claims: StreamClaims,
     moves: BTreeMap<String, StreamMoveTracker>,
     has_suitable_meta_leader: bool,
@@ -132,7 +134,15 @@ impl ReplicaMover {
     #[must_use]
     pub fn new(nats: NatsClient, observer: Arc<dyn ClusterObserver>, options: ReplicaMoverOptions) -> Self {
         let claims = StreamClaims::start(nats.clone(), options.is_background);
-        Self { nats, observer, options, claims, moves: BTreeMap::new(), has_suitable_meta_leader: false }
+        Self {
+            nats,
+            observer,
+            options,
+            claims,
+            leaders: LeaderMover::default(),
+            moves: BTreeMap::new(),
+            has_suitable_meta_leader: false,
+        }
     }
 
     /// Runs rounds until every stream has reached its goal or failed. `progress` receives the result of each round.
@@ -251,7 +261,8 @@ impl ReplicaMover {
             preparation = self.choose_meta_leader().await;
         }
 
-        let sender = MoveRequestSender::new(&self.nats, self.options.system.as_ref(), &*self.observer);
+        let sender =
+            MoveRequestSender::new(&self.nats, self.options.system.as_ref(), &*self.observer, &self.leaders);
         let deadline = Instant::now() + ROUND_TIMEOUT;
         let mut jobs = Vec::new();
         for (name, request) in requests {

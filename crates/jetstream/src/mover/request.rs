@@ -18,6 +18,7 @@ use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use crate::hedge::hedge_request;
+use crate::leadership::{GroupName, LeaderMover};
 use crate::observer::ClusterObserver;
 use crate::source_position::SourcePinOutcome;
 use crate::system::peer_id;
@@ -140,6 +141,7 @@ pub(super) struct MoveRequestSender<'a> {
     nats: &'a NatsClient,
     system: Option<&'a NatsClient>,
     observer: &'a dyn ClusterObserver,
+    leaders: &'a LeaderMover,
     /// The results of the two requests that all streams share.
     readiness: OnceCell<NatsResult<()>>,
     server_evacuation: OnceCell<NatsResult<()>>,
@@ -150,8 +152,16 @@ impl<'a> MoveRequestSender<'a> {
         nats: &'a NatsClient,
         system: Option<&'a NatsClient>,
         observer: &'a dyn ClusterObserver,
+        leaders: &'a LeaderMover,
     ) -> Self {
-        Self { nats, system, observer, readiness: OnceCell::new(), server_evacuation: OnceCell::new() }
+        Self {
+            nats,
+            system,
+            observer,
+            leaders,
+            readiness: OnceCell::new(),
+            server_evacuation: OnceCell::new(),
+        }
     }
 
     /// Sends `request`, which was planned from `stream`. A count that has changed since then is left alone, because an
@@ -167,7 +177,7 @@ impl<'a> MoveRequestSender<'a> {
                 )),
             },
             MoveRequest::Scale { setting, dropping } => self.scale_stream(stream, *setting, dropping).await,
-            MoveRequest::TransferLeader(node) => self.nats.transfer_leadership(name, None, node).await,
+            MoveRequest::TransferLeader(node) => self.transfer_leader(GroupName::stream(name), node).await,
             MoveRequest::Consumers(requests) => self.change_consumers(stream, requests).await,
             MoveRequest::Move { from, tags } => {
                 let (nats, name) = self.nats.resolve(name).await?;
@@ -290,6 +300,11 @@ impl<'a> MoveRequestSender<'a> {
         errors.find(|err| !err.is(NatsApiErrorKind::ConsumerNotFound)).map_or(Ok(()), Err)
     }
 
+    /// The next round shows the outcome, and repeats the request if necessary.
+    async fn transfer_leader(&self, group: GroupName<'_>, successor: &str) -> NatsResult<()> {
+        self.leaders.transfer(self.nats, group, successor).await.map(drop)
+    }
+
     async fn change_consumer(
         &self,
         stream: &InventoryStream,
@@ -298,7 +313,7 @@ impl<'a> MoveRequestSender<'a> {
     ) -> NatsResult<()> {
         match request {
             ConsumerRequest::TransferLeader(node) => {
-                self.nats.transfer_leadership(&stream.name, Some(name), node).await
+                self.transfer_leader(GroupName::consumer(&stream.name, name), node).await
             }
             ConsumerRequest::Delete => self
                 .nats

@@ -19,7 +19,7 @@ use serde_json::json;
 use super::{POLL_INTERVAL, STALL_TIMEOUT, StreamVerifier, StreamVerifyError};
 use crate::error::{NatsApiErrorKind, NatsResult};
 use crate::hedge::hedge_request;
-use crate::source_position::SourcePinOutcome;
+use crate::leadership::{GroupName, TransferOutcome};
 
 /// Maximum number of deleted messages after a replica's first one. A server lists them all in one response, of about 8 MB.
 const MAX_DELETED_MESSAGES: u64 = 1_000_000;
@@ -198,20 +198,19 @@ impl StreamVerifier {
         }
     }
 
-    /// Waits until the replica on `node` leads the stream.
+    /// Waits until the replica on `node` leads the stream. It may be a suspect one, because only a leader can be examined.
     async fn lead_from(&self, stream: &InventoryStream, node: &str) -> Result<(), StreamVerifyError> {
         let name = stream.name.as_str();
         let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
-        while !self.leads(stream, node).await {
-            let may_change = !stream.has_sources()
-                || self
-                    .nats
-                    .pin_source_positions(name)
-                    .await
-                    .is_ok_and(|pin| pin != SourcePinOutcome::SourcesBehind);
-            if may_change {
-                // A request fails during an election, so only the leader's report decides.
-                let _ = self.nats.transfer_leadership(name, None, node).await;
+        loop {
+            let outcome = if stream.has_sources() && !self.leads(stream, node).await {
+                self.leaders.transfer_with_sources(&self.nats, name, node).await
+            } else {
+                self.leaders.transfer(&self.nats, GroupName::stream(name), node).await
+            };
+            // A request fails during an election, so an error is no reason to give up.
+            if matches!(outcome, Ok(TransferOutcome::Confirmed)) {
+                return Ok(());
             }
 
             // With equal pauses, two comparisons could take the leader from each other for ever.
@@ -221,7 +220,6 @@ impl StreamVerifier {
                 .pause_or(StreamVerifyError::Stalled(format!("{node} leads the stream")))
                 .await?;
         }
-        Ok(())
     }
 
     async fn leads(&self, stream: &InventoryStream, node: &str) -> bool {

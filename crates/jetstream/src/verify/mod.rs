@@ -35,6 +35,7 @@ use reader::{ReplicaReader, TemporaryConsumers};
 
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
+use crate::leadership::LeaderMover;
 use crate::mover::MoveError;
 use crate::observer::ClusterObserver;
 
@@ -127,7 +128,15 @@ pub async fn verify_streams(
     let working_since = if options.is_throttled { Some(Instant::now()) } else { None };
     let throttle = Throttle { working_since };
     let first_inventory = Arc::clone(&inventory);
-    let mut verifier = StreamVerifier { nats, observer, first_inventory, inventory, progress, throttle };
+    let mut verifier = StreamVerifier {
+        nats,
+        leaders: LeaderMover::default(),
+        observer,
+        first_inventory,
+        inventory,
+        progress,
+        throttle,
+    };
 
     let mut streams = Vec::new();
     for (number, name) in (1..).zip(&names) {
@@ -207,6 +216,7 @@ struct StreamVerifier {
     inventory: Arc<StreamInventory>,
     progress: VerificationProgress,
     throttle: Throttle,
+    leaders: LeaderMover,
 }
 
 impl StreamVerifier {

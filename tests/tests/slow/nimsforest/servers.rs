@@ -15,6 +15,7 @@ use forest_core::streams::sequence_gap::filler_subject;
 use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause};
+use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
 use forest_jetstream::monitor::check_all_caught_up;
 use forest_jetstream::sequence_gap::close_gap;
 use forest_shared_file::{Clock, SystemClock};
@@ -303,12 +304,7 @@ async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_
         observed.streams.iter().all(is_offline)
     })
     .await;
-    until("n1 leads RIVER", async || {
-        let _ = api.transfer_leadership(RIVER, None, "n1").await;
-        let observed = nimsforest::fetch_stream(&api, RIVER).await.ok()??;
-        (observed.leader.as_deref() == Some("n1")).then_some(())
-    })
-    .await;
+    lead_from_first_server(&api, RIVER).await;
     until("RIVER is scaled down to one replica", async || scale_river(&api, 1).await).await;
     cluster.servers[2] = start_server(&nats::oldest_supported(), cluster.dir.path(), 3);
     let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
@@ -339,11 +335,7 @@ async fn preparations_for_a_start_finish_under_a_leader_that_removes_messages_wi
     leave_first_server_in_recovery_mode(&mut cluster, &["ORDERS", RIVER]).await;
     let api = cluster.client(1).await;
     for stream in ["ORDERS", RIVER] {
-        until("n1 leads the stream", async || {
-            let _ = api.transfer_leadership(stream, None, "n1").await;
-            (api.stream_info(stream).await.ok()?.cluster?.leader == "n1").then_some(())
-        })
-        .await;
+        lead_from_first_server(&api, stream).await;
         let purge =
             api.jetstream_request(&format!("STREAM.PURGE.{stream}"), &json!({"filter": "none"})).await;
         assert!(matches!(purge.unwrap_err().cause, NatsRequestErrorCause::TimedOut(_)));
@@ -394,4 +386,13 @@ async fn leave_first_server_in_recovery_mode(cluster: &mut TestCluster, streams:
         let completion = format!("Catchup for stream '$G > {stream}' complete");
         until("n1 has its copy", async || has_logged(&completion).then_some(())).await;
     }
+}
+
+async fn lead_from_first_server(api: &NatsClient, stream: &str) {
+    let leaders = LeaderMover::default();
+    until(&format!("n1 leads {stream}"), async || {
+        let outcome = leaders.transfer(api, GroupName::stream(stream), "n1").await.ok()?;
+        (outcome == TransferOutcome::Confirmed).then_some(())
+    })
+    .await;
 }

@@ -68,7 +68,7 @@ pub(super) fn accept_empty_store(
     }
     print_result(common, &report, Some(lost_streams));
 
-    if let Err(error) = complete_interest_replicas(settings) {
+    if let Err(error) = repair_copied_replicas(settings) {
         print_diagnostic(&format!(
             "the copied replicas of interest streams may lack messages: {}",
             error.message
@@ -80,17 +80,12 @@ pub(super) fn accept_empty_store(
 }
 
 /// Compares this node's replicas of interest streams with the others, and rebuilds those that have skipped messages.
-fn complete_interest_replicas(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
+fn repair_copied_replicas(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
     let inventory = block_on(fetch_streams(local_address(settings.listen.health)))?
         .map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
 
-    let mut streams = Vec::new();
-    for stream in &inventory.streams {
-        if stream.has_interest_retention() && stream.replication.replica_on(settings.node.as_str()).is_some()
-        {
-            streams.push(stream.name.clone());
-        }
-    }
+    let streams =
+        inventory.streams_that_may_have_skipped(|group| group.replica_on(settings.node.as_str()).is_some());
     if streams.is_empty() {
         return Ok(());
     }

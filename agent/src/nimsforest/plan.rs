@@ -21,6 +21,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use forest_core::nats::meta_voters::MetaVoters;
 pub use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_core::streams::{LeaderRefusal, StreamInventory};
 use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
@@ -217,7 +218,7 @@ fn plan_shutdown(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     // The lease still names this node after a release that failed.
     let is_own = *inputs.lease_state == LeaderLeaseState::Available
         && inputs.lease.is_some_and(|lease| lease.holder == inputs.local_node);
-    let is_quorum = |count: usize| count * 2 > inputs.nodes.len();
+    let is_quorum = |up| MetaVoters { up, total: inputs.nodes.len() }.has_quorum();
     let is_live_peer = |node: &&String| *node != inputs.local_node && !inputs.down_nodes.contains(*node);
     if !(is_held || is_own) || !is_quorum(inputs.nodes.iter().filter(is_live_peer).count()) {
         return NimsforestFailoverAction::FinishShutdown;

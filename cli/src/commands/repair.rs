@@ -183,9 +183,6 @@ impl RepairForestArgs {
 }
 
 /// Compares the replicas of the interest streams, rebuilds those that lack unread messages, and adds that to `report`.
-///
-/// A server that was down, or has lost its store, can apply the messages of such a stream before its consumers have
-/// arrived. It then skips them, and still counts as caught up (seen with 2.12.8 and 2.15.1).
 async fn complete_interest_replicas(
     executor: &Executor<'_>,
     report: &mut ChangeReport,
@@ -194,12 +191,8 @@ async fn complete_interest_replicas(
 
     // The wait for the replicas has already reported streams that cannot be read.
     let Ok(inventory) = executor.read_streams().await else { return Ok(()) };
-    let mut names = Vec::new();
-    for stream in inventory.streams {
-        if stream.has_interest_retention() && stream.replication.availability == DataAvailability::Available {
-            names.push(stream.name);
-        }
-    }
+    let names =
+        inventory.streams_that_may_have_skipped(|group| group.availability == DataAvailability::Available);
     if names.is_empty() {
         return Ok(());
     }

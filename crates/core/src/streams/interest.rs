@@ -10,9 +10,27 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::{InventoryConsumer, InventoryStream, StreamContents};
+use super::{InventoryConsumer, InventoryStream, ReplicationState, StreamContents, StreamInventory};
 use crate::nats::monitor::StreamDetail;
 use crate::nats::subjects::subjects_overlap;
+
+impl StreamInventory {
+    /// Returns the streams whose replicas must be compared after a server was down or has lost its store. `is_affected`
+    /// selects the replica sets that the caller is responsible for.
+    ///
+    /// Such a server can apply the messages of an interest stream before its consumers have arrived. It then skips them, and
+    /// still counts as caught up (`findings/nats-server-skips-interest-messages-after-an-absence.sh`).
+    pub fn streams_that_may_have_skipped(
+        &self,
+        is_affected: impl Fn(&ReplicationState) -> bool,
+    ) -> Vec<String> {
+        let streams = self
+            .streams
+            .iter()
+            .filter(|stream| stream.has_interest_retention() && is_affected(&stream.replication));
+        streams.map(|stream| stream.name.clone()).collect()
+    }
+}
 
 /// Returns how many messages the consumers need, according to one reading of the stream's replicas, by node.
 pub(super) fn count_needed_messages(replicas: &BTreeMap<&str, &StreamDetail>) -> u64 {

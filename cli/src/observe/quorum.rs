@@ -6,18 +6,15 @@ use std::collections::BTreeSet;
 use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
-use forest_basics::version::NatsVersion;
 use forest_core::diagnosis::LostQuorum;
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::nats::meta_voters::{MetaVoters, Voter, VoterState};
+use forest_core::nats::quirks;
 use forest_core::signed_document::{ForestLifecycleStatus, MemberState};
 
 use crate::error::CliError;
 use crate::machines::{MachineDrift, NodeMachine};
 use crate::observe::state::{ObservedForest, is_engine_running, node_names, reports_meta_leader};
-
-/// The first version of nats-server with `$JS.API.META.RESCUE`.
-const MIN_RESCUE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
 
 impl ObservedForest {
     /// Returns the voters if starting every node that has its store would not restore the quorum.
@@ -131,7 +128,7 @@ impl ObservedForest {
         let servers = || self.reports().filter_map(|report| report.jetstream.as_ref());
         let cause = if self.engine_kind() == Some(EngineKind::Nimsforest) {
             "NimsForest does not support it"
-        } else if self.server_versions().iter().any(|version| *version < MIN_RESCUE_VERSION) {
+        } else if self.server_versions().iter().any(|version| !quirks::rescues_meta_group(*version)) {
             "it needs nats-server 2.15 or newer"
         } else if self.reports().any(is_server_unread) {
             return None;

@@ -17,7 +17,6 @@ pub mod mover;
 pub mod mqtt;
 pub mod observer;
 pub mod peer_remove;
-pub mod quirks;
 pub mod sequence_gap;
 pub mod snapshot;
 pub mod source_position;

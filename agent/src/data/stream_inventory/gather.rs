@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use forest_basics::wait::Poller;
 use forest_core::nats::account::{DEFAULT_ACCOUNT, GLOBAL_ACCOUNT, account_of};
 use forest_core::nats::monitor::{ConnectionUsage, HealthzDetails, Jsz, Routez, Varz};
+use forest_core::nats::quirks;
 use forest_core::registry::RegisteredNode;
 use forest_core::streams::{
     AssignedStreams, StreamHealthReport, StreamInventory, StreamServerResponses, UnreadNode, is_mqtt_stream,
@@ -22,7 +23,6 @@ use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResul
 use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::ClusterObserver;
-use forest_jetstream::quirks;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -25,6 +25,7 @@ use super::{
 };
 use crate::nats::account::qualify_beside;
 use crate::nats::monitor::{ConsumerInfo, JetStreamMetadata, StreamDetail};
+use crate::nats::quirks;
 use crate::spec::{ForestSpec, Interval, STUCK_AFTER_KEY};
 
 const DEFAULT_STUCK_AFTER: Duration = Duration::from_mins(10);
@@ -36,8 +37,6 @@ const MAX_COUNTED_GAP: Duration = Duration::from_mins(1);
 const MIN_FAILURES_IN_A_ROW: u64 = 5;
 /// Time after which a copy is believed that reports no lag any more, although it has copied nothing.
 const VANISHED_LAG_TIMEOUT: Duration = Duration::from_mins(3);
-/// The JetStream API level from which a source is known to report its `seq`, unless that is 0.
-const SOURCE_SEQ_API_LEVEL: u32 = 5;
 
 /// What the stored session of an MQTT client says about the client's consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -356,7 +355,7 @@ impl StreamBacklogs {
         elapsed: Duration,
     ) {
         let reports_seq = report.mirror.is_none()
-            && (inventory.api_level >= Some(SOURCE_SEQ_API_LEVEL)
+            && (inventory.api_level.is_some_and(quirks::reports_source_sequences)
                 || report.sources.iter().any(|source| source.seq.is_some()));
         let default_position = if reports_seq { 0 } else { report.state.last_seq };
 

@@ -43,6 +43,8 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::nats::quirks::ReplicaProtocol;
+
 pub use backlog::{BacklogTracker, MqttSessionKind, StuckBacklog};
 pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
@@ -646,6 +648,12 @@ impl ReplicationState {
 }
 
 impl StreamInventory {
+    /// Returns the way in which the servers that responded change the replicas of a stream.
+    #[must_use]
+    pub fn replica_protocol(&self) -> ReplicaProtocol {
+        ReplicaProtocol::of_api_levels(self.api_level, self.highest_api_level)
+    }
+
     /// Returns the stream called `name`.
     #[must_use]
     pub fn stream(&self, name: &str) -> Option<&InventoryStream> {

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use claim::StreamClaims;
 use forest_basics::wait::Poller;
+use forest_core::nats::quirks::ReplicaProtocol;
 use forest_core::streams::{InventoryCompleteness, StreamInventory, format_name_list};
 use futures::{StreamExt as _, stream};
 use tokio::time::{Instant, timeout};
@@ -27,7 +28,6 @@ use crate::client::NatsClient;
 use crate::error::NatsResult;
 use crate::leadership::LeaderMover;
 use crate::observer::ClusterObserver;
-use crate::quirks::{MIXED_VERSIONS_OBSTACLE, ReplicaProtocol};
 use crate::system;
 pub use claim::wait_for_departed_mover;
 pub use goal::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
@@ -35,6 +35,10 @@ pub use plan::needs_resizing;
 pub use request::release_placement;
 use request::{MoveRequest, MoveRequestSender};
 use tracker::StreamMoveTracker;
+
+/// The reason for refusing a change of replicas under [`ReplicaProtocol::Mixed`].
+const MIXED_VERSIONS_OBSTACLE: &str =
+    "only some servers run nats-server 2.15 or newer; finish the upgrade with `morpheus upgrade FOREST`";
 
 /// Number of streams for which requests are in flight at once.
 const MAX_CONCURRENT_STREAMS: usize = 32;
@@ -108,7 +112,7 @@ pub fn format_causes(causes: &BTreeMap<String, String>) -> String {
 /// replicas checks this before it starts.
 #[must_use]
 pub fn find_obstacle_to_growth(inventory: &StreamInventory) -> Option<String> {
-    if ReplicaProtocol::of(inventory) == ReplicaProtocol::Mixed {
+    if inventory.replica_protocol() == ReplicaProtocol::Mixed {
         return Some(MIXED_VERSIONS_OBSTACLE.to_owned());
     }
     let node = inventory.placeable_unread_nodes.first()?;

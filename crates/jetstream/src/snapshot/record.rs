@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use forest_basics::version::NatsVersion;
 use forest_core::nats::account::qualify_beside;
 use forest_core::nats::monitor::{ConsumerConfig, StreamConfig};
+use forest_core::nats::quirks;
 use forest_core::streams::StreamContents;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -120,7 +121,7 @@ pub(crate) enum SnapshotFormat {
 impl SnapshotFormat {
     /// Returns the format that a server of this version writes.
     pub(crate) fn written_by(version: NatsVersion) -> Self {
-        if version >= NatsVersion::new(2, 15, 0) { Self::Archive } else { Self::StoreFiles }
+        if quirks::writes_snapshot_archives(version) { Self::Archive } else { Self::StoreFiles }
     }
 }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use forest_basics::fault::Fault;
-use forest_jetstream::quirks::needs_client_gate;
+use forest_core::nats::quirks::needs_client_gate;
 
 use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};

@@ -49,7 +49,7 @@ pub(super) enum DesiredEngine {
 pub(super) struct NatsServerBinary<'a> {
     pub(super) binary: &'a Path,
     /// Whether this nats-server needs the client gate, a config include that can lock clients out. See
-    /// [`needs_client_gate`](forest_jetstream::quirks::needs_client_gate).
+    /// [`needs_client_gate`](forest_core::nats::quirks::needs_client_gate).
     pub(super) has_client_gate: bool,
     /// The operator's options.
     pub(super) options: &'a NodeServerOptions,

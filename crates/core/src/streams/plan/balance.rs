@@ -14,8 +14,8 @@ use forest_basics::size::format_bytes;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::effects::CONSUMER_PRESERVING_API_LEVEL;
 use super::format_subject;
+use crate::nats::quirks::ReplicaProtocol;
 use crate::streams::{
     DataAvailability, InventoryConsumer, InventoryStream, MQTT_RETAINED_STREAM, ReplicationState,
     StreamInventory, format_count, format_name_list,
@@ -202,8 +202,7 @@ fn obstacle_to_any_change(
 /// Returns why `stream` may not get a new replica, although its leader may change.
 fn obstacle_to_copy(inventory: &StreamInventory, stream: &InventoryStream) -> Option<&'static str> {
     // A move never finishes between 2.12.8 and 2.15.1. Other levels can differ permanently, as NimsForest's does.
-    let boundary = Some(CONSUMER_PRESERVING_API_LEVEL);
-    if inventory.api_level < boundary && boundary <= inventory.highest_api_level {
+    if inventory.replica_protocol() == ReplicaProtocol::Mixed {
         Some("only some servers have been upgraded to 2.15")
     } else if stream.settings.as_ref()?.retention == "interest" {
         // A replica that gets its consumers late removes messages that they still need (seen with 2.15.1).

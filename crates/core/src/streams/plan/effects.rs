@@ -12,9 +12,6 @@ use crate::streams::{
     StreamInventory, format_count,
 };
 
-/// The JetStream API level of nats-server 2.15, whose peer-remove keeps a consumer that has a replica elsewhere.
-pub(super) const CONSUMER_PRESERVING_API_LEVEL: u32 = 5;
-
 /// The effect on the replicas of one stream or consumer, with its explanation.
 type GroupEffect = (DataEffectKind, String);
 
@@ -195,7 +192,7 @@ impl EffectPlanner<'_> {
     /// Returns the loss of a consumer without a durable name. Before 2.15, a peer-remove deletes it if it has any
     /// replica on that server. The agents move it off a running server first, but cannot move it off a dead one.
     fn deletion_by_peer_remove(&self, consumer: &InventoryConsumer) -> Option<GroupEffect> {
-        let is_preserved = self.inventory.api_level >= Some(CONSUMER_PRESERVING_API_LEVEL);
+        let is_preserved = self.inventory.api_level.is_some_and(quirks::keeps_consumers_in_peer_remove);
         if self.is_restart() || is_preserved || consumer.settings?.durable {
             return None;
         }

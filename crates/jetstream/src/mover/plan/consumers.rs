@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forest_core::nats::quirks::ReplicaProtocol;
 use forest_core::streams::replica_count::{ReplicaJournal, ReplicaSetting};
 use forest_core::streams::{DataAvailability, InventoryConsumer, InventoryStream, ReplicaState};
 
@@ -10,7 +11,6 @@ use super::{
     send,
 };
 use crate::mover::request::{ConsumerRequest, MoveRequest};
-use crate::quirks::ReplicaProtocol;
 
 /// Returns whether `consumer` has a temporary count, an obsolete journal or a stale voter, or lacks replicas.
 pub(super) fn needs_resizing(stream: &InventoryStream, consumer: &InventoryConsumer) -> bool {

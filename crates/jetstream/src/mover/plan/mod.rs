@@ -13,6 +13,7 @@ mod tests;
 
 use std::time::Duration;
 
+use forest_core::nats::quirks::ReplicaProtocol;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::{
     InventoryReplica, InventoryStream, ReplicaState, ReplicationState, StreamInventory,
@@ -21,7 +22,7 @@ use forest_core::streams::{
 use super::request::MoveRequest;
 use super::{ReplicaCountGoal, ReplicaGoal};
 use crate::api::node_tag;
-use crate::quirks::{MIXED_VERSIONS_OBSTACLE, ReplicaProtocol};
+use crate::mover::MIXED_VERSIONS_OBSTACLE;
 
 /// Time between a change and the next request, before 2.15. A request that overtakes the previous one can leave the
 /// stream without a leader, or on the server that it was to leave (measured with 2.12.8).
@@ -618,7 +619,7 @@ impl MoveInputs<'_> {
     }
 
     fn protocol(&self) -> ReplicaProtocol {
-        ReplicaProtocol::of(self.inventory)
+        self.inventory.replica_protocol()
     }
 }
 

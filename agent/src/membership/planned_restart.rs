@@ -16,6 +16,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::cluster_record::NodeLeaveStage;
+use forest_core::nats::monitor::RetentionPolicy;
 use forest_core::streams::{
     AssignedStreams, CatchUpScope, CopyProgress, InventoryCompleteness, InventoryStream,
     ReplicaCatchUpTracker, StreamInventory, StreamServerResponses, StreamSettings, format_name_list,
@@ -300,8 +301,9 @@ fn update_memory_goal(goals: &mut ReplicaGoals, stream: &InventoryStream, node: 
 fn queues_with_sources(inventory: &StreamInventory, node: &str) -> Vec<String> {
     let is_affected = |stream: &&InventoryStream| {
         let group = &stream.replication;
-        let is_queue =
-            |settings: &StreamSettings| settings.retention != "limits" && !settings.sources.is_empty();
+        let is_queue = |settings: &StreamSettings| {
+            settings.retention != RetentionPolicy::Limits && !settings.sources.is_empty()
+        };
         stream.settings.as_ref().is_some_and(is_queue)
             && stream.contents.is_some_and(|contents| contents.messages != contents.last_seq)
             && group.leader.is_some()

@@ -14,6 +14,7 @@ use super::fields::{Field, FieldValues, section_schema, to_schema};
 use super::streams::{self, StreamKind, StreamSpec, StreamSpecs};
 use super::{ConsumerGrant, ForestSpec, SpecDifference, UserSpec, is_default};
 use crate::nats::account::{DEFAULT_ACCOUNT, qualify};
+use crate::nats::monitor::RetentionPolicy;
 use crate::nats::names::NatsUserName;
 
 const LIMIT_FIELDS: &[Field] = &[
@@ -236,7 +237,7 @@ impl SpecDifference {
             FieldValues(value.iter().map(|value| (field.name.to_owned(), value.clone())).collect())
                 .to_api(&[*field])
         });
-        Some(field.effect(&objects, ""))
+        Some(field.effect(&objects, &RetentionPolicy::default()))
     }
 }
 

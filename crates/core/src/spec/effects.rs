@@ -6,6 +6,7 @@
 use UpdateEffect::{ActsLater, Fixed, Harmless, InterruptsClients, LosesMessages};
 use serde_json::Value;
 
+use crate::nats::monitor::RetentionPolicy;
 use crate::nats::subjects::all_covered;
 
 /// The effect of an update. A text explains it to the operator.
@@ -73,7 +74,7 @@ pub(super) struct FieldUpdate<'a> {
     /// The whole object, before and after the update.
     pub(super) objects: &'a [Value; 2],
     /// The retention policy that the stream has afterwards.
-    pub(super) retention: &'a str,
+    pub(super) retention: &'a RetentionPolicy,
 }
 
 /// Returns the effect of an update.
@@ -213,10 +214,10 @@ pub(super) fn filters(update: FieldUpdate<'_>) -> UpdateEffect {
     let narrows = !all_covered(&old, &new);
     let widens = !all_covered(&new, &old);
     match update.retention {
-        "workqueue" if widens || narrows => InterruptsClients(
+        RetentionPolicy::WorkQueue if widens || narrows => InterruptsClients(
             "the consumer is recreated to get the waiting jobs, so its workers must pull again, and unfinished jobs are redelivered",
         ),
-        "interest" if narrows => LosesMessages(LossRisk::Interest),
+        RetentionPolicy::Interest if narrows => LosesMessages(LossRisk::Interest),
         _ if narrows => InterruptsClients("the removed subjects are no longer delivered"),
         _ => ActsLater("the added subjects are delivered only from the consumer's position on").when(widens),
     }
@@ -236,7 +237,7 @@ pub(super) fn max_deliver(update: FieldUpdate<'_>) -> UpdateEffect {
 
 pub(super) fn headers_only(update: FieldUpdate<'_>) -> UpdateEffect {
     match update.retention {
-        "limits" => changes_protocol(update).when(update.tightens()),
+        RetentionPolicy::Limits => changes_protocol(update).when(update.tightens()),
         _ => LosesMessages(LossRisk::Payloads).when(update.tightens()),
     }
 }

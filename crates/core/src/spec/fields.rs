@@ -18,6 +18,7 @@ use serde_json::{Map, Value, json};
 use super::Interval;
 use super::effects::{FieldUpdate, UpdateEffect, UpdateRule};
 use super::values::{DURATION_UNITS, SIZE_UNITS, format_in_units, format_value, parse_bytes, parse_nanos};
+use crate::nats::monitor::RetentionPolicy;
 use crate::nats::names::NatsSubject;
 
 /// The prefixes of the metadata keys that the server and the agents maintain.
@@ -89,7 +90,7 @@ impl Field {
     /// Returns the effect that the field has in an update. `objects` are the results of [`FieldValues::to_api`] before and
     /// after it, and `retention` is the policy that the stream has afterwards.
     #[must_use]
-    pub fn effect(&self, objects: &[Value; 2], retention: &str) -> UpdateEffect {
+    pub fn effect(&self, objects: &[Value; 2], retention: &RetentionPolicy) -> UpdateEffect {
         let [old, new] = objects.each_ref().map(|object| self.value_in(object));
         self.rule.map_or(UpdateEffect::Fixed, |rule| {
             rule(FieldUpdate { key: self.api_name, old, new, objects, retention })

@@ -456,7 +456,7 @@ pub(super) fn stream_settings(name: &str, stream: &StreamDetail) -> StreamSettin
     StreamSettings {
         created: stream.created.map(|created| created.to_string()),
         storage: config.storage.clone(),
-        retention: config.retention.clone().unwrap_or_else(|| "limits".to_owned()),
+        retention: config.retention.clone().unwrap_or_default(),
         subjects: config.subjects.clone(),
         removes_messages: config.removes_messages(),
         expires_messages: config.expires_messages(),

@@ -20,6 +20,7 @@ use super::{
     InventoryConsumer, InventoryStream, ReplicationState, StreamContents, StreamInventory, format_count,
     format_name_list, is_mqtt_stream,
 };
+use crate::nats::monitor::RetentionPolicy;
 
 /// A stream or a consumer that is worse off after an operation, although the plan did not announce it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -211,7 +212,10 @@ impl StreamInventory {
     /// Detects that a stream that only sources has received messages that its origins did not.
     fn refill_in(&self, after: &Self, stream: &InventoryStream) -> Option<Finding> {
         let settings = stream.settings.as_ref()?;
-        if settings.retention == "limits" || settings.sources.is_empty() || !settings.subjects.is_empty() {
+        if settings.retention == RetentionPolicy::Limits
+            || settings.sources.is_empty()
+            || !settings.subjects.is_empty()
+        {
             return None;
         }
 
@@ -328,7 +332,7 @@ fn min_message_count(
             .collect()
     };
     // The agents empty their holding stream without a consumer.
-    let was_consumed = settings.retention != "limits"
+    let was_consumed = settings.retention != RetentionPolicy::Limits
         && (positions(stream) != positions(current)
             || (stream.name == super::HELD && stream.consumers.is_empty()));
     let is_idle =

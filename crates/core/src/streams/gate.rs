@@ -20,6 +20,7 @@ use super::{
     InventoryReplica, InventoryStream, PERMANENT_MESSAGES_CURE, ReplicaCatchUpTracker, ReplicaState,
     ReplicationState, StreamContents, StreamInventory, format_count,
 };
+use crate::nats::monitor::RetentionPolicy;
 
 /// Time for which a loss must be visible. A consumer that has just started can report position 0 for a second.
 const LOSS_CONFIRMATION: Duration = Duration::from_secs(3);
@@ -273,9 +274,9 @@ impl<'a> GateCheck<'a> {
 /// messages until they restart, so there the restarted one may be right to have fewer.
 fn needs_more_than(stream: &InventoryStream, messages: u64) -> bool {
     let mut positions = stream.consumers.iter().filter_map(|consumer| consumer.progress);
-    match stream.settings.as_ref().map(|settings| settings.retention.as_str()) {
-        Some("limits") => true,
-        Some("workqueue") if stream.consumers.is_empty() => true,
+    match stream.settings.as_ref().map(|settings| &settings.retention) {
+        Some(RetentionPolicy::Limits) => true,
+        Some(RetentionPolicy::WorkQueue) if stream.consumers.is_empty() => true,
         _ => positions.any(|progress| progress.undelivered.saturating_add(progress.ack_pending) > messages),
     }
 }

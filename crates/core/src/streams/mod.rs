@@ -43,6 +43,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::nats::monitor::RetentionPolicy;
 use crate::nats::quirks::ReplicaProtocol;
 
 pub use backlog::{BacklogTracker, MqttSessionKind, StuckBacklog};
@@ -243,7 +244,8 @@ pub struct StreamSettings {
     /// Either `file` or `memory`.
     pub storage: String,
     /// One of `limits`, `interest` and `workqueue`.
-    pub retention: String,
+    #[schemars(with = "String")]
+    pub retention: RetentionPolicy,
     /// The subjects on which clients publish to the stream.
     pub subjects: Vec<String>,
     /// Whether retention, limits or rollups remove messages.
@@ -585,7 +587,7 @@ impl InventoryStream {
     /// Returns whether the stream keeps a message only while a consumer needs it.
     #[must_use]
     pub fn has_interest_retention(&self) -> bool {
-        self.settings.as_ref().is_some_and(|settings| settings.retention == "interest")
+        self.settings.as_ref().is_some_and(|settings| settings.retention == RetentionPolicy::Interest)
     }
 
     /// Returns whether the stream has interest retention, or gets it back after a move.
@@ -597,7 +599,7 @@ impl InventoryStream {
     /// Returns whether a consumer that does not read keeps the stream's messages from being removed.
     fn keeps_messages_for_consumers(&self) -> bool {
         self.is_interest_stream()
-            || self.settings.as_ref().is_some_and(|settings| settings.retention == "workqueue")
+            || self.settings.as_ref().is_some_and(|settings| settings.retention == RetentionPolicy::WorkQueue)
     }
 
     /// Returns whether the stream sources messages from other streams.

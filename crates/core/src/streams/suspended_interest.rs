@@ -7,7 +7,7 @@
 //! A user who applies a configuration without that key has made a later decision, which stays. One who chooses limits
 //! retention and keeps the key changes nothing that an agent could notice, so interest retention returns.
 
-use crate::nats::monitor::StreamConfig;
+use crate::nats::monitor::{RetentionPolicy, StreamConfig};
 
 const DESIRED_RETENTION_KEY: &str = "forest.desired_retention";
 
@@ -21,7 +21,7 @@ impl StreamConfig {
     /// Replaces interest retention with limits retention, and records that in the metadata.
     pub fn suspend_interest(&mut self) {
         if self.has_interest_retention() {
-            self.retention = Some("limits".to_owned());
+            self.retention = Some(RetentionPolicy::Limits);
             self.metadata.set(DESIRED_RETENTION_KEY, Some("interest".to_owned()));
         }
     }
@@ -29,7 +29,7 @@ impl StreamConfig {
     /// Undoes [`Self::suspend_interest`].
     pub fn resume_interest(&mut self) {
         if self.is_interest_suspended() {
-            self.retention = Some("interest".to_owned());
+            self.retention = Some(RetentionPolicy::Interest);
             self.metadata.set(DESIRED_RETENTION_KEY, None);
         }
     }

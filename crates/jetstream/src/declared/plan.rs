@@ -435,7 +435,7 @@ impl DeclarationSteps {
         let objects = values.map(|values| values.to_api(fields));
         for field in fields.iter().filter(|field| values[0].get(field.name) != values[1].get(field.name)) {
             let [from, to] = values.map(|values| field.format(values));
-            let effect = field.effect(&objects, step.config.retention.as_deref().unwrap_or("limits"));
+            let effect = field.effect(&objects, &step.config.retention.clone().unwrap_or_default());
             let mut detail = format!("{from} → {to} ({})", effect.label());
             match effect {
                 UpdateEffect::Harmless => {}

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
+use super::RetentionPolicy;
 use crate::nats::account::qualify;
 use crate::nats::jetstream_config::JetStreamSyncPolicy;
 
@@ -335,9 +336,9 @@ pub struct StreamConfig {
     /// Either `file` or `memory`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub storage: String,
-    /// One of `limits`, `interest` and `workqueue`.
+    /// The retention policy. The server treats a missing one as limits retention.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub retention: Option<String>,
+    pub retention: Option<RetentionPolicy>,
     /// Maximum age of a message in nanoseconds.
     pub max_age: i64,
     /// Maximum number of messages.
@@ -516,13 +517,13 @@ impl StreamConfig {
     /// Returns whether a message stays only while a consumer needs it.
     #[must_use]
     pub fn has_interest_retention(&self) -> bool {
-        self.retention.as_deref() == Some("interest")
+        self.retention == Some(RetentionPolicy::Interest)
     }
 
     /// Returns whether the stream removes a message at its first acknowledgement.
     #[must_use]
     pub fn is_work_queue(&self) -> bool {
-        self.retention.as_deref() == Some("workqueue")
+        self.retention == Some(RetentionPolicy::WorkQueue)
     }
 
     /// Returns whether retention, limits or rollups remove the stream's messages.
@@ -566,7 +567,7 @@ impl StreamConfig {
     /// Returns whether the stream keeps messages that have been consumed.
     #[must_use]
     pub fn has_limits_retention(&self) -> bool {
-        self.retention.as_deref().is_none_or(|retention| retention == "limits")
+        matches!(self.retention, None | Some(RetentionPolicy::Limits))
     }
 }
 

@@ -8,9 +8,11 @@
 //! <https://docs.nats.io/reference/reference-protocols/nats_api_reference>.
 
 mod jetstream;
+mod retention;
 mod server;
 #[cfg(test)]
 mod tests;
 
 pub use jetstream::*;
+pub use retention::RetentionPolicy;
 pub use server::*;

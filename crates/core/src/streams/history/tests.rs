@@ -66,7 +66,7 @@ fn rollback_that_new_messages_have_covered_shows_in_the_time_of_the_marked_messa
 fn message_that_the_previous_leader_skipped_may_be_slightly_newer_than_its_mark() {
     for (retention, second, rollbacks) in [("interest", 201, 0), ("interest", 210, 1), ("limits", 201, 1)] {
         let mut moved = orders("+++", 200, 1);
-        moved.settings.as_mut().unwrap().retention = retention.into();
+        moved.settings.as_mut().unwrap().retention = serde_json::from_value(retention.into()).unwrap();
 
         let reported = observe(&mut history_at_200("+++"), &message_at(Some(second)), &[&moved; 3]);
         assert_eq!(reported.len(), rollbacks, "{retention} at {second}");

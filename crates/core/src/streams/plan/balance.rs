@@ -15,6 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::format_subject;
+use crate::nats::monitor::RetentionPolicy;
 use crate::nats::quirks::ReplicaProtocol;
 use crate::streams::{
     DataAvailability, InventoryConsumer, InventoryStream, MQTT_RETAINED_STREAM, ReplicationState,
@@ -191,7 +192,7 @@ fn obstacle_to_any_change(
         // A new leader resumes after the newest message that the stream still has. See also
         // `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`.
         Some("it reads other streams, and could repeat their messages or stop reading them")
-    } else if settings.retention != "limits" && is_origin() {
+    } else if settings.retention != RetentionPolicy::Limits && is_origin() {
         // Before 2.15, a mirror or a source reads without acknowledgements.
         Some("it could discard messages before the stream that reads it has stored them")
     } else {
@@ -204,7 +205,7 @@ fn obstacle_to_copy(inventory: &StreamInventory, stream: &InventoryStream) -> Op
     // A move never finishes between 2.12.8 and 2.15.1. Other levels can differ permanently, as NimsForest's does.
     if inventory.replica_protocol() == ReplicaProtocol::Mixed {
         Some("only some servers have been upgraded to 2.15")
-    } else if stream.settings.as_ref()?.retention == "interest" {
+    } else if stream.settings.as_ref()?.retention == RetentionPolicy::Interest {
         // A replica that gets its consumers late removes messages that they still need (seen with 2.15.1).
         Some("a new replica of an interest stream could lose messages")
     } else if crate::nats::account::unqualified(&stream.name) == MQTT_RETAINED_STREAM {

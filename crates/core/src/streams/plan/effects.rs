@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::{DataEffectKind, PlannedDataEffect, ServerOperation, placement};
+use crate::nats::monitor::RetentionPolicy;
 use crate::nats::quirks;
 use crate::streams::{
     InventoryConsumer, InventoryReplica, InventoryStream, PERMANENT_MESSAGES_CURE, ReplicationState,
@@ -378,7 +379,8 @@ impl EffectPlanner<'_> {
     /// finished. If it is empty, it starts from the beginning when it moves or its leader changes, but not when its
     /// only server restarts (measured with 2.12.8 and 2.15.1). The agents prevent that with a start time.
     fn source_position(&self, stream: &InventoryStream, own: Option<DataEffectKind>) -> Option<GroupEffect> {
-        let settings = stream.settings.as_ref().filter(|settings| settings.retention != "limits")?;
+        let settings =
+            stream.settings.as_ref().filter(|settings| settings.retention != RetentionPolicy::Limits)?;
         let contents = stream.contents?;
         let affected = self.split(&stream.replication).affected;
         let is_disturbed = affected.iter().any(|replica| replica.is_running());

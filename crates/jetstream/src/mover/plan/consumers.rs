@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forest_core::nats::monitor::RetentionPolicy;
 use forest_core::nats::quirks::ReplicaProtocol;
 use forest_core::streams::replica_count::{ReplicaJournal, ReplicaSetting};
 use forest_core::streams::{DataAvailability, InventoryConsumer, InventoryStream, ReplicaState};
@@ -41,7 +42,7 @@ fn desired_count(stream: &InventoryStream, consumer: &InventoryConsumer) -> usiz
 
 /// Returns whether `stream` has work-queue or interest retention. Its consumers must have as many replicas as it has.
 fn is_queue(stream: &InventoryStream) -> bool {
-    stream.settings.as_ref().is_some_and(|settings| settings.retention != "limits")
+    stream.settings.as_ref().is_some_and(|settings| settings.retention != RetentionPolicy::Limits)
 }
 
 fn is_durable(consumer: &InventoryConsumer) -> bool {

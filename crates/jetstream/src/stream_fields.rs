@@ -8,13 +8,9 @@ use serde_json::{Value, json};
 /// The field that is compared with the count that the user chose, and not with the one that the mover has set.
 pub(crate) const REPLICAS_FIELD: &str = "num_replicas";
 
-/// Returns the declarable fields of a stream's `config`, with the replica count and the limits that its user chose.
+/// Returns the declarable fields of a stream's `config`, with the values that its user chose.
 pub(crate) fn stream_values(kind: StreamKind, config: &StreamConfig) -> FieldValues {
-    let mut config = config.clone();
-    config.resume_limits();
-
-    let mut json = json!(config);
-    json[REPLICAS_FIELD] = config.replica_setting().desired_for_stream().into();
+    let mut json = json!(config.as_set_by_user());
     json["sources"] = config.sources.iter().map(|source| json!(without_start(source))).collect();
     FieldValues::read_from(kind.fields(), &json)
 }

@@ -35,6 +35,7 @@ mod table;
 pub(crate) mod test_inventory;
 #[cfg(test)]
 mod tests;
+mod user_config;
 pub mod verification;
 
 use std::collections::BTreeMap;

@@ -37,10 +37,10 @@ impl Defaults {
         existing: Option<&StreamConfig>,
     ) -> StreamConfig {
         let DeclaredStream { kind, name, spec, .. } = declared;
-        let mut resumed = existing.cloned();
-        let suspension = resumed.as_mut().and_then(StreamConfig::resume_limits);
+        let suspension = existing.cloned().and_then(|mut existing| existing.resume_limits());
 
-        let mut json = resumed.map_or_else(|| new_stream(kind, name), |existing| json!(existing));
+        let mut json =
+            existing.map_or_else(|| new_stream(kind, name), |existing| json!(existing.as_set_by_user()));
         spec.values.write_to(kind.fields(), &mut json);
         for (cause, flag, implied) in IMPLIED_FLAGS {
             if !json[cause].is_null() && json[cause] != false {

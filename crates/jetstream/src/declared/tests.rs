@@ -41,6 +41,18 @@ fn replicas_default_to_three_where_the_forest_has_three_nodes() {
 }
 
 #[test]
+fn retention_is_compared_with_the_one_that_a_move_has_suspended() {
+    let mut existing = created("streams: { A: { retention: interest } }", 3);
+    existing.get_mut("A").unwrap().info.config.suspend_interest();
+
+    let count_changes = |retention: &str| {
+        let request = request(&format!("streams: {{ A: {{ retention: {retention} }} }}"), 3);
+        plan::plan(&request, &existing, BTreeSet::new(), JetStreamServerLimits::default()).changes.len()
+    };
+    assert_eq!(["interest", "limits"].map(count_changes), [0, 1]);
+}
+
+#[test]
 fn plan_names_each_changed_field_and_ignores_other_spellings() {
     let plan = compare(
         "streams: { A: { max_age: 1d, max_bytes: 1GiB, consumers: { c: { max_deliver: 3 } } } }",

@@ -1,7 +1,7 @@
 //! forest-agent: turns a bare machine into a node of a NATS cluster, and keeps it healthy.
 //!
 //! [`main`] dispatches to `commands`. The daemon is `commands::run`, which starts the `reconciler`. Its steps do the work:
-//! `share` mounts the share, `local_files` writes node-info.json, `registry` registers the node, and `engine` has
+//! `share` mounts the share, `node_info` writes node-info.json, `registry` registers the node, and `engine` has
 //! `forest_host::supervisor` run the server. `health` serves the result. `docs/ARCHITECTURE.md` is the map of the rest.
 #![expect(
     unreachable_pub,
@@ -29,6 +29,7 @@ mod node;
 mod poll_schedule;
 mod reconciler;
 mod servers;
+mod share;
 #[doc(hidden)]
 pub mod testing;
 mod timeouts;

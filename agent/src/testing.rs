@@ -5,7 +5,7 @@ pub fn command_line() -> clap::Command {
     <crate::cli::AgentCli as clap::CommandFactory>::command()
 }
 
-pub use crate::reconciler::steps::queue_lock_path;
+pub use crate::share::queue_lock_path;
 
 pub mod engine {
     pub use crate::reconciler::probe::engine::{EngineHealthProber, EngineProbeAddresses};

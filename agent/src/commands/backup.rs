@@ -23,8 +23,8 @@ use tokio_util::sync::CancellationToken;
 use super::output::{print, print_diagnostic, print_json};
 use super::{AgentCliCommandError, CommandResult, cancel_when_input_ends, connect};
 use crate::cli::{CommonArgs, CreateBackupArgs};
+use crate::commands::rpc::caller::RpcCaller;
 use crate::config::AgentSettings;
-use crate::data::backup::caller::RpcCaller;
 use crate::data::backup::create::{BackupDestination, BackupMode, BackupRequest};
 use crate::data::backup::source::{EncryptedSnapshots, FileOpener};
 use crate::data::backup::{
@@ -32,7 +32,7 @@ use crate::data::backup::{
 };
 use crate::data::schedule::record_manual_backup;
 use crate::host::node_key;
-use crate::reconciler::steps;
+use crate::share;
 
 /// Runs `forest-agent backup create`.
 pub(super) fn create(
@@ -86,9 +86,9 @@ fn backup_request<'a>(
     Ok(BackupRequest {
         settings,
         document,
-        reread_document: steps::accepted_document,
+        reread_document: share::accepted_document,
         key: node_key::load(settings)?,
-        logins: steps::account_logins(settings),
+        logins: share::account_logins(settings),
         streams,
         progress: &send_progress,
         cancel,
@@ -321,7 +321,7 @@ fn require_document(settings: &AgentSettings) -> Result<TrustedDocument, Fault> 
         Fault::new(Reason::BackupKey, "this node knows no operator, so it has no key to encrypt a backup to")
             .with_remedy(remedy)
     };
-    match steps::accepted_document(settings) {
+    match share::accepted_document(settings) {
         Some(document) if document.content().open_key.is_none() => Ok(document),
         Some(_) => Err(refusal("a hand-made forest has no backups, so plant one from `machines:` in a spec")),
         None => Err(refusal("run with sudo, after the node has joined its forest")),

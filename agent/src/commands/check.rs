@@ -20,13 +20,14 @@ use crate::application_ports::ApplicationPorts;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::node::{ObservedNodeState, ObservedRegistry};
-use crate::reconciler::steps::{self, ErasedReconcileStep, ReconcileStepSyncStatus, RegistryCache};
+use crate::reconciler::steps::{self, ErasedReconcileStep, ReconcileStepSyncStatus};
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_config::{NatsServerConfigInputs, NatsServerRole, StoreOptionsSource};
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, config_files, nats_server};
+use crate::share::{self, RegistryCache};
 
 /// Returns the prediction for the step `name`, given the result of its check.
 fn prediction(
@@ -299,7 +300,7 @@ async fn predict_engine(
 
 /// Validates a generated configuration with the nats-server `binary`, in a temporary directory.
 async fn validate_server_config(settings: &AgentSettings, binary: &Path) -> Result<(), Fault> {
-    let cached = steps::cached_secrets(settings);
+    let cached = share::cached_secrets(settings);
     let (signed, variables) = cached.map(|cached| (cached.server_config, cached.env)).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, &signed, &variables)?;
 

@@ -4,16 +4,16 @@ use forest_core::spec::server_config::{CheckOptionsOutput, ConfiguredServer, Ser
 
 use super::{AgentCliCommandError, try_block_on};
 use crate::config::AgentSettings;
-use crate::reconciler::steps;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::store::options::JetStreamStoreOptions;
 use crate::servers::engine::{configured_engine, nats_server};
+use crate::share;
 
 pub(super) fn perform(
     settings: &AgentSettings,
     config: &ServerConfig,
 ) -> Result<CheckOptionsOutput, AgentCliCommandError> {
-    let variables = steps::cached_secrets(settings).map(|cached| cached.env).unwrap_or_default();
+    let variables = share::cached_secrets(settings).map(|cached| cached.env).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, config, &variables)?;
 
     let engine = configured_engine(settings);

@@ -20,8 +20,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{AgentCliCommandError, block_on};
 use crate::config::AgentSettings;
-use crate::reconciler::steps;
 use crate::servers::ingress::INGRESS_NAME_PREFIX;
+use crate::share;
 
 /// Every server responds on this subject with the connections of the requester's own account. It needs no system user
 /// (see `registerSystemImports` in nats-server's events.go).
@@ -79,7 +79,7 @@ pub(super) fn perform(settings: &AgentSettings) -> Result<ClientListOutput, Agen
 
 async fn query_accounts(settings: &AgentSettings) -> anyhow::Result<Vec<AccountConnzResponse>> {
     let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await?;
-    let nats = nats.with_accounts(steps::account_logins(settings));
+    let nats = nats.with_accounts(share::account_logins(settings));
     let routes = MonitoringClient::new(CONNECT_TIMEOUT)?.routez(settings.listen.monitor).await?.routes;
     let mut servers: BTreeSet<String> = routes.into_iter().map(|route| route.remote_name).collect();
     servers.insert(nats.client().server_info().server_name);

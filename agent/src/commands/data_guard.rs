@@ -17,7 +17,7 @@ use super::AgentCliCommandError;
 use super::output::{print, print_diagnostic, print_json, print_plan};
 use crate::agent_client::{self, AgentEndpoint};
 use crate::config::AgentSettings;
-use crate::reconciler::steps::{RegistryCache, accepted_document};
+use crate::share::{RegistryCache, accepted_document};
 
 /// Number of other agents that are asked for the inventory if the local one cannot list all streams.
 const MAX_PEERS_ASKED: usize = 3;

@@ -41,8 +41,8 @@ use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
-use crate::reconciler::steps::{ClusterRecordStore, NodeRegistrar};
 use crate::servers::engine::EngineProperties;
+use crate::share::{ClusterRecordStore, NodeRegistrar};
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// Interval between polls of the dead node's removal progress.

@@ -64,8 +64,9 @@ use crate::control::{self, ControlRequest};
 use crate::fault::state_dir_fault;
 use crate::host::state_file::format;
 use crate::logging::LoggingEnvVars;
-use crate::reconciler::steps::{ReconcileStepDeps, RegistryCache};
+use crate::reconciler::steps::ReconcileStepDeps;
 use crate::servers::engine::version::BinaryVersionCache;
+use crate::share::RegistryCache;
 
 /// `EX_CONFIG` from sysexits: the configuration is invalid. The systemd unit does not restart the agent after this
 /// code.
@@ -358,8 +359,7 @@ impl From<forest_host::atomic_file::FileError> for AgentCliCommandError {
 
 /// Connects to the node's own server with a client that reaches every account, or fails with `reason`.
 async fn connect(settings: &AgentSettings, reason: Reason) -> Result<NatsClient, Fault> {
-    crate::data::backup::data::connect(settings, crate::reconciler::steps::account_logins(settings), reason)
-        .await
+    crate::data::backup::data::connect(settings, crate::share::account_logins(settings), reason).await
 }
 
 /// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.

@@ -17,7 +17,7 @@ use serde::Serialize;
 use super::ProcessEnv;
 use super::suggestions::AgentSuggestionContext;
 use crate::cli::CommonArgs;
-use crate::data::backup::caller::RpcCaller;
+use crate::commands::rpc::caller::RpcCaller;
 
 /// Set if writing a command's result to stdout has failed.
 static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);

@@ -15,13 +15,13 @@ use super::{AgentCliCommandError, CommandResult, call_daemon, try_block_on, upgr
 use crate::cli::{CommonArgs, PinArgs};
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
-use crate::reconciler::steps;
+use crate::share;
 
 /// Maximum wait for another command that edits agent.yaml.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &PinArgs) -> CommandResult {
-    if !args.key.is_empty() && steps::stored_document(settings).is_some_and(|accepted| accepted.is_open()) {
+    if !args.key.is_empty() && share::stored_document(settings).is_some_and(|accepted| accepted.is_open()) {
         let error =
             format!("forest {} is hand-made, so a pinned key would cut this node off", settings.forest);
         return Err(AgentCliCommandError::new(Reason::NotSupported, error).with_next(

@@ -10,9 +10,10 @@ use forest_basics::reason::Reason;
 use forest_host::atomic_file;
 
 use crate::config::AgentSettings;
+use crate::host::blocking::ensure_dir_creatable;
 use crate::host::state_file::{StateFileKind, format};
 use crate::membership::plan::ClusterJoinWaitReason;
-use crate::reconciler::steps::{ReconcileStepSyncStatus, ensure_dir_creatable};
+use crate::reconciler::steps::ReconcileStepSyncStatus;
 use crate::servers::engine::configured_engine;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::ports::{PortOwner, find_owner};

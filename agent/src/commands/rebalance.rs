@@ -10,7 +10,7 @@ use super::output::print_output;
 use super::{AgentCliCommandError, CommandResult, forward};
 use crate::cli::{CommonArgs, RebalanceArgs};
 use crate::config::AgentSettings;
-use crate::reconciler::steps::RegistryCache;
+use crate::share::RegistryCache;
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &RebalanceArgs) -> CommandResult {
     require_registered(settings, &args.slow_node)?;

@@ -15,10 +15,8 @@ use super::output::print_output;
 use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, try_block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::reconciler::steps::{
-    self, AddressChoice, ClusterRecordStore, NodeAddressSelectionStep, NodeRegistrar, RegistryCache,
-    SignedDocumentStore,
-};
+use crate::reconciler::steps::{AddressChoice, NodeAddressSelectionStep};
+use crate::share::{self, ClusterRecordStore, NodeRegistrar, RegistryCache, SignedDocumentStore};
 
 pub(super) fn run(
     settings: &Arc<AgentSettings>,
@@ -120,7 +118,7 @@ async fn preview(
         Some(dir) => match registrar.read(dir).await?.file {
             Ok(parsed) => (parsed.value, parsed.bytes),
             Err(FileReadError::Missing(_)) if settings.share.is_none() => empty(),
-            Err(err) => return Err(to_command_error(steps::read_fault(settings, &err))),
+            Err(err) => return Err(to_command_error(share::read_fault(settings, &err))),
         },
     };
 

@@ -1,6 +1,8 @@
 //! `forest-agent rpc`: serves one request of [`forest_core::rpc`] in this process, or passes it to the daemon
 //! unchanged. Where a subcommand does the same work, both use the same code.
 
+pub(super) mod caller;
+
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
@@ -16,6 +18,7 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
+use self::caller::RpcCaller;
 use super::{
     AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
     connect, declarations, forget, install, leave, notify, output, pin, remount, require_readable_state,
@@ -23,10 +26,9 @@ use super::{
 };
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
-use crate::data::backup::caller::RpcCaller;
 use crate::host::node_key;
-use crate::reconciler::steps;
 use crate::servers::engine::EngineProperties;
+use crate::share;
 
 /// Serves the request on the standard input. Its error is sent to the caller, and is not printed as well.
 #[inline(never)] // The large futures of the requests must not become part of a stack frame of the daemon.
@@ -77,14 +79,14 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::ListClients(request) => reply(request, clients::perform(&unchecked()?)),
         Request::ExportDocument(request) => reply(
             request,
-            Ok(steps::accepted_document(&*settings()?).map(|document| document.file().clone())),
+            Ok(share::accepted_document(&*settings()?).map(|document| document.file().clone())),
         ),
         Request::ShowKey(request) => {
             reply(request, Ok(node_key::load_or_create(&*settings()?)?.public_key().clone()))
         }
         Request::DeliverDocument(request) => reply(request, deliver_document(&*settings()?, &request.0)),
         Request::OpenShare(request) => {
-            let share = steps::BuiltInShare::new(settings()?);
+            let share = share::BuiltInShare::new(settings()?);
             reply(request, Ok(()))?;
             share
                 .serve_operator(io::stdin().lock(), io::stdout())
@@ -92,13 +94,13 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         }
         Request::MoveShare(request) => {
             let settings = settings()?;
-            steps::BuiltInShare::new(Arc::clone(&settings)).store_move(request)?;
+            share::BuiltInShare::new(Arc::clone(&settings)).store_move(request)?;
             // The vote counts once it is stored. A daemon that does not respond finds the document by itself.
             let _ = wake_daemon(&settings);
             reply(request, Ok(()))
         }
         Request::ExportSecrets(request) => {
-            reply(request, Ok(rpc::ExportedSecrets(steps::export_secrets(&*settings()?, &request.0)?)))
+            reply(request, Ok(rpc::ExportedSecrets(share::export_secrets(&*settings()?, &request.0)?)))
         }
         Request::Install(request) => {
             reply(request, install::perform(&*settings()?, config, environment).map(Into::into))
@@ -183,7 +185,7 @@ fn deliver_document(
     settings: &AgentSettings,
     file: &SignedForestDocument,
 ) -> Result<SignedDocumentVersion, AgentCliCommandError> {
-    let version = steps::deliver_document(settings, file)?;
+    let version = share::deliver_document(settings, file)?;
     match wake_daemon(settings) {
         // A stopped agent reads the document when it starts.
         Err(err) if err.reason != Reason::NoAgent => Err(err),

@@ -33,6 +33,7 @@ use crate::control::{self, DaemonHandles};
 use crate::fault::state_dir_fault;
 use crate::health::DESIRED_DESCRIPTOR_LIMIT;
 use crate::host::agent_binary;
+use crate::host::instance::instance_digest;
 use crate::host::panics::{reload_after_panic, watch_panics};
 use crate::host::state_file::{StateFileKind, format};
 use crate::logging;
@@ -51,7 +52,7 @@ use crate::node::{
 };
 use crate::poll_schedule::idle_poll_interval;
 use crate::reconciler::registry_watcher::{RegistryChangeReceiver, RegistryWatcher};
-use crate::reconciler::steps::{self, BuiltInShare, RegistryCache};
+use crate::reconciler::steps::{self};
 use crate::reconciler::{
     ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck, ShutdownRequests,
     event_log, systemd,
@@ -62,6 +63,7 @@ use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, downgrade_guard, launch_options, staged_config};
 use crate::servers::log_filter::server_log_filter;
 use crate::servers::witness;
+use crate::share::{self, BuiltInShare, RegistryCache};
 
 /// Maximum size of the pool for local disk I/O, of which about half is normally started. The rest keeps the supervisors
 /// working while a stalled disk blocks one thread for each step and monitor that uses it.
@@ -403,12 +405,12 @@ fn initial_observed_state(
 /// engine are hidden too.
 fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     let redactor = Redactor::default();
-    let secrets = steps::cached_secrets(settings);
+    let secrets = share::cached_secrets(settings);
     // An error here is reported later, when the engine is started.
     let variables =
         launch_options::resolve_env(settings, secrets.as_ref().map(|cached| &cached.env)).unwrap_or_default();
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
-    let document = steps::accepted_document(settings);
+    let document = share::accepted_document(settings);
     redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
     ChildLogFilter {
         redactor,
@@ -428,7 +430,7 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
         removed_at: cache.cached_removal_time().map(Into::into),
         ..ObservedShare::default()
     };
-    steps::restore_cached_secrets(settings, &mut share);
+    share::restore_cached_secrets(settings, &mut share);
     share
 }
 
@@ -446,7 +448,7 @@ fn initial_node_status(settings: &AgentSettings, status: &ServiceStatusSenders) 
         agent: AgentInstanceInfo {
             forest: settings.forest.clone(),
             node: settings.node.clone(),
-            instance: steps::instance_digest(&settings.state_dir).into(),
+            instance: instance_digest(&settings.state_dir).into(),
             started_at: now,
             poll_interval: idle_poll_interval(settings.poll_interval).max(Duration::from_secs(1)),
             certificate_lifetime: settings.certificate_lifetime,

@@ -16,7 +16,7 @@ use crate::agent_client;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::host::state_file::AgentStateFile;
-use crate::reconciler::steps::accepted_document;
+use crate::share::accepted_document;
 
 pub(super) fn perform(settings: &AgentSettings) -> Result<StreamInventory, AgentCliCommandError> {
     let inventory =

@@ -18,8 +18,8 @@ use crate::agent_client::{AgentClusterObserver, fetch_identity, local_address};
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
 use crate::data::schedule::record_manual_verification;
-use crate::reconciler::steps;
 use crate::servers::engine::EngineProperties;
+use crate::share;
 
 pub(super) fn perform(
     settings: &AgentSettings,
@@ -62,7 +62,7 @@ pub(super) fn perform(
 
 /// Refuses to replace replicas under a running NimsForest, if morpheus could stop it for that.
 fn refuse_if_nimsforest_is_managed(settings: &AgentSettings) -> Result<(), Fault> {
-    if !EngineProperties::of(settings).has_standby_server || steps::authorized_document(settings).is_none() {
+    if !EngineProperties::of(settings).has_standby_server || share::authorized_document(settings).is_none() {
         return Ok(());
     }
     let message = "NimsForest must be stopped while its streams are repaired; nothing was changed";

@@ -34,9 +34,10 @@ use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::full_report;
+use crate::host::blocking::run_blocking;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{NodeStatus, ObservedNodeState};
-use crate::reconciler::steps::{NodeRegistrar, run_blocking};
+use crate::share::NodeRegistrar;
 
 pub use leave::already_left;
 

@@ -20,7 +20,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::UnixStream;
 
 use crate::config::AgentSettings;
-use crate::reconciler::steps;
+use crate::host::instance::instance_digest;
 
 /// Timeout for the daemon to exec its successor, which includes the minute that it allows for the version check. The
 /// successor has the same time to start.
@@ -146,7 +146,7 @@ pub struct EmptyStoreAccepted {
 pub(super) struct DaemonIdentity {
     pub forest_id: String,
     pub node_id: String,
-    /// Digest that distinguishes installations on one machine. See [`steps::instance_digest`].
+    /// Digest that distinguishes installations on one machine. See [`instance_digest`].
     pub instance: String,
 }
 
@@ -155,7 +155,7 @@ impl DaemonIdentity {
         Self {
             forest_id: settings.forest.to_string(),
             node_id: settings.node.to_string(),
-            instance: steps::instance_digest(&settings.state_dir),
+            instance: instance_digest(&settings.state_dir),
         }
     }
 }

@@ -34,7 +34,7 @@ use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, Node
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::membership::removal_marker::RemovalMarker;
 use crate::node::{NodeStatus, ObservedNodeState};
-use crate::reconciler::steps::NodeRegistrar;
+use crate::share::NodeRegistrar;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A request that waits for the socket to appear. The test status is healthy, so it returns at once.

@@ -5,6 +5,8 @@
 //! - [`opened_share`] says where the registry is, and [`share_volume`] whether its file system is still mounted.
 
 pub mod agent_binary;
+pub mod blocking;
+pub mod instance;
 pub mod node_key;
 pub mod opened_share;
 pub mod panics;

@@ -17,7 +17,7 @@
 //! | `data::replica_restore`, `data::schedule` | They take long, which must not delay a step. |
 //! | `data::stream_inventory` | It moves leadership off a suspect replica before the server copies from it. |
 //! | The loops in `nimsforest` | The lease and the store sync have deadlines, and the relay carries clients' messages. |
-//! | The server in `steps::built_in_share` | Other nodes wait for it. |
+//! | The server in `share::built_in` | Other nodes wait for it. |
 //! | `control` | It records an operator's request, and waits for the reconciler's result. |
 //! | One-shot `commands` | They must work without a daemon, and also store the node key, signed documents and the times of manual jobs. |
 

@@ -11,13 +11,12 @@ use forest_host::log_repeats::RepeatedLogFilter;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 
+use crate::host::blocking::DiskThreadQuota;
 use crate::node::ObservedNodeState;
 use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,
 };
-use crate::reconciler::steps::{
-    DiskThreadQuota, OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
-};
+use crate::reconciler::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
 /// Timeout of a reconcile step's check. It ensures that a pass ends, and exceeds every check's own timeouts except that
 /// of a binary's `--version`, which continues on its thread and leaves its result for a later check.

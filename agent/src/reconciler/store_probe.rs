@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::config::AgentSettings;
-use crate::reconciler::steps;
+use crate::share;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// A sequence number that no stream reaches.
@@ -55,7 +55,7 @@ async fn stream_returns_write_error(
 ) -> bool {
     let Ok(nats) = NatsClient::connect(client_address, QUICK_REQUEST_TIMEOUT).await else { return false };
     let settings = settings.clone();
-    let logins = spawn_blocking(move || steps::account_logins(&settings)).await.unwrap_or_default();
+    let logins = spawn_blocking(move || share::account_logins(&settings)).await.unwrap_or_default();
     let Ok((nats, name)) = nats.with_accounts(logins).resolve(stream).await else { return false };
     let subject = format!("$JS.API.STREAM.MSG.DELETE.{name}");
     let request = json!({"seq": UNUSED_SEQUENCE, "no_erase": true}).to_string();

@@ -67,8 +67,6 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("store/options_file.rs", &["fs::read_to_string(path)"]),
     ("engine/nats_server.rs", &["fs::write(file.path()"]),
     ("service_user.rs", &["PASSWD_PATH"]),
-    ("steps/secrets.rs", &["BootstrapConsent"]),
-    ("steps/local_files.rs", &["fs::read(&self.path)"]),
     ("backup/temp_server.rs", &["fs::Permissions"]),
 ];
 

@@ -37,9 +37,9 @@ use crate::node::{
     ProberReport,
 };
 use crate::reconciler::probe::binaries::publish_digests;
-use crate::reconciler::steps::{BuiltInShare, fetch_documents_from_peers};
 use crate::reconciler::{ChildSupervisors, ReconcilerOutputs, event_log, probe};
 use crate::servers::engine::EngineProperties;
+use crate::share::{BuiltInShare, fetch_documents_from_peers};
 
 /// The parts of the node's state that services publish themselves.
 #[derive(Default)]

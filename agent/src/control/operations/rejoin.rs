@@ -21,7 +21,7 @@ use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
 use crate::membership::removal_marker::RemovalMarker;
 use crate::membership::store_identity::NodeStoreIdentityChecker;
-use crate::reconciler::steps::{ClusterRecordStore, SignedDocumentStore};
+use crate::share::{ClusterRecordStore, SignedDocumentStore};
 
 /// Overall timeout of `rejoin`. It allows for the engine's lame duck period and for the few seconds between the agent's
 /// registry reads.

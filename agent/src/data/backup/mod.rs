@@ -1,10 +1,9 @@
 //! Backups of the forest's streams. These modules connect [`forest_jetstream::snapshot`] to the node and to the
 //! encrypted files of a repository ([`forest_core::backup`]). No backup runs in the daemon.
 
-pub mod caller;
 pub mod create;
 pub mod data;
-mod pipeline;
+pub mod pipeline;
 mod sink;
 pub mod source;
 pub mod temp_server;

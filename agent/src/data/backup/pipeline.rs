@@ -69,7 +69,7 @@ impl<W> Drop for BackgroundWriter<W> {
 }
 
 /// A reader whose inner reader runs ahead on another thread.
-pub(super) struct BackgroundReader {
+pub struct BackgroundReader {
     chunk: Cursor<Vec<u8>>,
     /// The chunks in order. An empty one marks the end, so that a failed thread does not look like it.
     chunks: Receiver<io::Result<Vec<u8>>>,
@@ -93,7 +93,7 @@ impl BackgroundReader {
     }
 
     /// Reads the chunks that another thread sends, up to an empty one.
-    pub(super) fn from_chunks(chunks: Receiver<io::Result<Vec<u8>>>) -> Self {
+    pub fn from_chunks(chunks: Receiver<io::Result<Vec<u8>>>) -> Self {
         Self { chunk: Cursor::default(), chunks, has_ended: false }
     }
 }

@@ -15,6 +15,7 @@ use forest_host::network::sticky::StickyAddressSelector;
 use forest_host::network::{HostNetwork, netlink};
 
 use crate::config::{AgentSettings, NodeAddressSetting};
+use crate::host::instance::instance_digest;
 use crate::node::{NodeAddresses, ObservedNodeState, ObservedRegistry, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 
@@ -121,7 +122,7 @@ fn peer_ips(settings: &AgentSettings, registry: &Registry) -> Vec<IpAddr> {
 /// Returns the address in this node's registry entry, unless another instance wrote that entry.
 fn registered_address(settings: &AgentSettings, registry: Option<&Registry>) -> Option<NodeAddress> {
     let own_entry = registry?.entry(&settings.forest, &settings.node)?;
-    let instance = super::instance_digest(&settings.state_dir);
+    let instance = instance_digest(&settings.state_dir);
     if own_entry.instance().is_some_and(|entry_instance| entry_instance != instance) {
         return None;
     }

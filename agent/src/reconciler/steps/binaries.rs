@@ -1,6 +1,8 @@
 //! Step `binaries`: ensures that the engine binary exists, can run on this machine and has the configured digest.
 //! The step that starts the witness fetches its binary with the same code.
 
+pub(super) mod auxiliary;
+
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -12,8 +14,8 @@ use forest_host::atomic_file::{FileIdentity, file_identity};
 use forest_host::share::io_worker::IoWorker;
 use forest_shared_file::safe_open::open_configured;
 
-use super::blocking::run_blocking;
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
+use crate::host::blocking::run_blocking;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::binary::BinaryInspector;

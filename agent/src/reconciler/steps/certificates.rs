@@ -14,8 +14,8 @@ use forest_core::spec::server_config::ConfiguredServer;
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use super::blocking::run_blocking;
 use crate::config::AgentSettings;
+use crate::host::blocking::run_blocking;
 use crate::host::state_file::AgentStateFile;
 use crate::node::{NodeAddresses, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};

@@ -17,9 +17,10 @@ use crate::firewall::local_users::LocalUserPolicy;
 use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::sync::NftablesAndUfwRuleManager;
 use crate::firewall::tools::FirewallSystemOperations;
+use crate::host::blocking::run_blocking;
+use crate::host::instance::instance_digest;
 use crate::nimsforest::stale_routes::close_routes;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate};
-use crate::reconciler::steps::blocking::run_blocking;
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
@@ -245,10 +246,7 @@ fn firewall_sync(
     settings: &AgentSettings,
     tools: Arc<dyn FirewallSystemOperations>,
 ) -> NftablesAndUfwRuleManager {
-    NftablesAndUfwRuleManager::new(
-        &crate::firewall::rule_tag(&super::instance_digest(&settings.state_dir)),
-        tools,
-    )
+    NftablesAndUfwRuleManager::new(&crate::firewall::rule_tag(&instance_digest(&settings.state_dir)), tools)
 }
 
 fn is_firewall_inaccessible(fault: &Fault) -> bool {

@@ -25,11 +25,10 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use self::restart::PendingIngressRestart;
-use super::blocking::run_blocking;
-use super::registry::NodeRegistrar;
-use super::server_binary::AuxiliaryServerBinary;
-use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
+use super::binaries::auxiliary::AuxiliaryServerBinary;
+use super::step::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
+use crate::host::blocking::run_blocking;
 use crate::host::state_file::StateFileKind;
 use crate::membership::inputs::route_addresses;
 use crate::membership::route_mesh::RouteMesh;
@@ -51,6 +50,7 @@ use crate::servers::engine::{EngineProperties, config_files};
 use crate::servers::ingress::drain::drain_clients;
 use crate::servers::ingress::{IngressServerLaunchInputs, client_certificate_path, ingress_server_name};
 use crate::servers::reload::ServerReloader;
+use crate::share::client::NodeRegistrar;
 
 /// The reconcile step that runs the ingress server, the nats-server for external clients. It sends the desired run
 /// state to the reconciler, which forwards it to the supervisor.

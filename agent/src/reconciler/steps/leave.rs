@@ -16,11 +16,9 @@ use forest_jetstream::peer_remove::PeerRemover;
 use jiff::Timestamp;
 use tokio::sync::Mutex;
 
-use super::blocking::run_blocking;
-use super::registry::NodeRegistrar;
-use super::secrets::{ClusterRecordStore, describe_update};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::host::blocking::run_blocking;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::evacuate::{StreamEvacuationProgress, StreamEvacuator};
 use crate::membership::leave::plan::{
@@ -35,6 +33,8 @@ use crate::node::{
 };
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;
+use crate::share::client::NodeRegistrar;
+use crate::share::cluster_record::{ClusterRecordStore, describe_update};
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// Time for which meta group voters must be missing before a node's request to leave the forest is refused. A newly

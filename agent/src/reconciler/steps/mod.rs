@@ -10,53 +10,40 @@
 
 mod address;
 mod binaries;
-mod blocking;
-mod built_in_share;
 mod certificates;
+mod data_dir;
 mod document;
-mod document_copy;
 mod engine;
 mod firewall;
 mod ingress;
 mod leave;
-mod local_files;
+mod node_info;
 mod registry;
-mod registry_cache;
 mod secrets;
-mod server_binary;
-mod server_launch;
 mod share;
 mod step;
 mod tls_ports;
-mod trust;
-mod vanished_store;
 mod witness;
 
 use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::cluster_record::VerifiedClusterRecord;
 use forest_core::health::ReconcileStepName;
-use forest_jetstream::client::AccountLogins;
 use forest_shared_file::RegistryTimeouts;
-use sha2::{Digest, Sha256};
 
 use crate::application_ports::ApplicationPorts;
 use crate::config::AgentSettings;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::node::{DesiredRunSender, ObservedClusterRecord, ObservedSecrets, ObservedShare};
+use crate::node::DesiredRunSender;
 use crate::servers::engine::version::BinaryVersionCache;
+use crate::share::{ClusterRecordStore, NodeRegistrar, RegistryCache, SignedDocumentStore};
 
 pub use address::{AddressChoice, NodeAddressSelectionStep};
 pub use binaries::BinaryDownloadStep;
-pub use blocking::{DiskThreadQuota, ensure_dir_creatable, run_blocking};
-pub use built_in_share::BuiltInShare;
-pub use document::{SignedDocumentStore, fetch_documents_from_peers};
-pub use document_copy::{
-    accepted_document, authorized_document, deliver_document, export_secrets, stored_document,
-};
+pub use binaries::auxiliary::AuxiliaryServerBinary;
+pub use data_dir::DataDirReconcileStep;
 pub use engine::EngineReconcileStep;
 pub use firewall::{
     FirewallReconcileStep, initial_firewall_start_blocker, remove_rules as remove_firewall_rules,
@@ -64,12 +51,8 @@ pub use firewall::{
 };
 pub use ingress::IngressServerReconcileStep;
 pub use leave::NodeLeaveReconcileStep;
-pub use local_files::{DataDirReconcileStep, NodeInfoFileReconcileStep};
-pub use registry::queue_lock::lock_path as queue_lock_path;
-pub use registry::{NodeRegistrar, RegistryEntryReconcileStep, read_fault};
-pub use registry_cache::RegistryCache;
-pub use secrets::ClusterRecordStore;
-pub use server_binary::AuxiliaryServerBinary;
+pub use node_info::NodeInfoFileReconcileStep;
+pub use registry::RegistryEntryReconcileStep;
 pub use step::{
     ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome,
     ReconcileStepSyncStatus, dependencies_of,
@@ -166,78 +149,4 @@ pub fn build_steps(
         ),
     ];
     (steps, registrar)
-}
-
-/// Adds the signed document and the cluster record that a previous run has cached to `share`. Blocks.
-pub fn restore_cached_secrets(settings: &AgentSettings, share: &mut ObservedShare) {
-    if let Some(document) = stored_document(settings) {
-        share.set_document(document);
-    }
-    if let Some(document) = &share.document
-        && let Some(cached) = registry_cache::read_cached_record(&settings.state_dir)
-        && let Some(VerifiedClusterRecord { record, .. }) =
-            VerifiedClusterRecord::from_own_copy(&cached, document.content())
-    {
-        share.set_record(ObservedClusterRecord { record, read_at: None });
-    }
-}
-
-/// Returns what was last in effect, or `None` unless the node is a member of a bootstrapped forest. Blocks.
-pub fn cached_secrets(settings: &AgentSettings) -> Option<ObservedSecrets> {
-    let mut share = ObservedShare::default();
-    restore_cached_secrets(settings, &mut share);
-    share.secrets.map(Arc::unwrap_or_clone)
-}
-
-/// Returns the agent's logins to the accounts of the cached document, for code that does not see the observed state. Blocks.
-pub fn account_logins(settings: &AgentSettings) -> Option<AccountLogins> {
-    Some(cached_secrets(settings)?.account_logins())
-}
-
-/// Returns a digest of the machine id and `state_dir` that distinguishes installations with the same node id.
-///
-/// A rebuilt machine has a new machine id, and two agents on one machine have different state directories. Without a
-/// machine id, the digest also includes the installation id once the daemon has created it.
-pub fn instance_digest(state_dir: &Path) -> String {
-    compute_instance_digest(&std::fs::read_to_string("/etc/machine-id").unwrap_or_default(), state_dir)
-}
-
-fn compute_instance_digest(machine: &str, state_dir: &Path) -> String {
-    let machine = machine.trim();
-    let mut digest = Sha256::new()
-        .chain_update(machine)
-        .chain_update([0])
-        .chain_update(state_dir.as_os_str().as_encoded_bytes());
-    if matches!(machine, "" | "uninitialized")
-        && let Ok(Some(id)) = forest_host::instance_id::load(state_dir)
-    {
-        digest.update([0]);
-        digest.update(id);
-    }
-    const_hex::encode(&digest.finalize()[..8])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn agent_instance_id_is_a_stable_digest_that_differs_per_state_directory() {
-        let first = instance_digest(Path::new("/var/lib/forest-agent"));
-        assert_eq!(first.len(), 16);
-        assert_eq!(first, instance_digest(Path::new("/var/lib/forest-agent")));
-        assert_ne!(first, instance_digest(Path::new("/var/lib/other")));
-    }
-
-    #[test]
-    fn agent_instance_digest_includes_the_installation_id_only_without_a_machine_id() {
-        let dir = tempfile::tempdir().unwrap();
-        for machine in ["", "\n", "uninitialized\n", "3d1219c7c4c5404aaa1f6d2a48adfda4\n"] {
-            let _ = std::fs::remove_file(dir.path().join("instance"));
-            let without = compute_instance_digest(machine, dir.path());
-            forest_host::instance_id::load_or_create(dir.path()).unwrap();
-            let with = compute_instance_digest(machine, dir.path());
-            assert_eq!(with == without, machine.len() > 20, "{machine:?}");
-        }
-    }
 }

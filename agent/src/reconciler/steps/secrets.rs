@@ -2,234 +2,43 @@
 //! locally, and written back if the share has anything else.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_basics::secret::Secret;
-use forest_core::cluster_record::{self, ClusterRecordFile, ClusterRecordProblem, VerifiedClusterRecord};
-use forest_core::nats::account::DEFAULT_ACCOUNT;
-use forest_core::registry::Registry;
-use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus, MemberState, StatementKey};
-use forest_shared_file::{
-    FileReadError, FileUpdateOptions, FileUpdateOutcome, SharedFile, SharedFilePaths, SystemClock,
-};
-use jiff::Timestamp;
+use forest_core::cluster_record::ClusterRecordProblem;
+use forest_shared_file::FileReadError;
 
-use super::registry::NodeRegistrar;
-use super::registry::verified::{ShareVerifier, no_document_fault};
-use super::registry_cache::cache_record;
 use crate::host::opened_share::OpenedShare;
 use crate::host::state_file::StateFileKind;
-use crate::membership::join_marker::{JoinMarkerFile, MetaGroupJoinPhase};
-use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
 use crate::membership::removal_marker::removed_fault;
-use crate::node::{
-    ObservedClusterMember, ObservedClusterRecord, ObservedNodeState, ObservedShare, ObservedStateUpdate,
-};
+use crate::node::{ObservedClusterRecord, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
-use crate::servers::engine::EngineProperties;
-use crate::servers::engine::store::{self, JetStreamStoreContentKind};
+use crate::share::ClusterRecordStore;
+use crate::share::cache::cache_record;
+use crate::share::client::verified::no_document_fault;
+use crate::share::cluster_record::{ClusterRecordRead, to_fault};
 
-/// One node's access to the cluster record, on the share and in the local cache.
-#[derive(Debug, Clone)]
-pub struct ClusterRecordStore {
-    pub(super) registrar: NodeRegistrar,
-}
+impl ReconcileStep for ClusterRecordStore {
+    type Inputs = ObservedShare;
 
-/// The result of one read of the cluster record.
-struct ClusterRecordRead {
-    verifier: ShareVerifier,
-    view: VerifiedClusterRecord,
-    /// The error, if the file is corrupt or unreadable.
-    error: Option<FileReadError>,
+    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        observed.share.clone()
+    }
+
+    async fn check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
+        self.run_check(share).await.unwrap_or_else(|fault| Err(fault).into())
+    }
+
+    async fn apply(self, share: ObservedShare) -> Result<String, Fault> {
+        Ok(match self.ensure_bootstrapped(share_dir(&share)?).await? {
+            true => "wrote the cluster record".to_owned(),
+            false => "the cluster record is up to date".to_owned(),
+        })
+    }
 }
 
 impl ClusterRecordStore {
-    pub fn new(registrar: NodeRegistrar) -> Self {
-        Self { registrar }
-    }
-
-    /// Returns a fault if another live machine holds this node's registry entry. See [`NodeRegistrar::id_conflict`].
-    pub async fn id_conflict(&self, observed: &ObservedClusterMember) -> Option<Fault> {
-        self.registrar.id_conflict(observed.addresses.as_ref(), &observed.share, &observed.engine).await
-    }
-
-    /// Ensures that the share has a valid cluster record, by repairing it or by bootstrapping the forest. Returns whether
-    /// anything was written.
-    ///
-    /// # Errors
-    /// Fails with `secrets_lost` or `secrets_missing` if only another node can do that, with `removed` if this node was
-    /// removed, or if the record cannot be written.
-    pub async fn ensure_bootstrapped(&self, dir: &OpenedShare) -> Result<bool, Fault> {
-        let store = self.clone();
-        self.write(dir, move |verifier, record| match record.record() {
-            Some(_) => Ok(None),
-            None => store.bootstrap(verifier),
-        })
-        .await
-    }
-
-    /// Applies `change` to the verified cluster record under the registry lease, and signs the result. Returns whether
-    /// the change was written.
-    ///
-    /// # Errors
-    /// Fails if the record cannot be written.
-    pub async fn update(
-        &self,
-        dir: &OpenedShare,
-        change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
-    ) -> Result<bool, Fault> {
-        let has_changed = Arc::new(AtomicBool::new(false));
-        let latest_attempt = Arc::clone(&has_changed);
-        let write = self.write(dir, move |_, record| {
-            let changed = change(record);
-            latest_attempt.store(changed.is_some(), Ordering::Relaxed);
-            Ok(changed)
-        });
-
-        // A write may only have repaired the file, which must not pass for a slot that this node has acquired.
-        let was_written = write.await?;
-        Ok(was_written && has_changed.load(Ordering::Relaxed))
-    }
-
-    /// Reads the cluster record, and returns the one that is in effect. That is empty before the forest's bootstrap.
-    ///
-    /// # Errors
-    /// Fails if the file is corrupt or unreadable.
-    pub async fn read_current(&self, dir: &OpenedShare) -> Result<ClusterRecordFile, Fault> {
-        let read = self.read(dir).await?;
-        if let Some(err) = &read.error {
-            return Err(to_fault(err));
-        }
-        Ok(read.view.record)
-    }
-
-    fn paths(&self) -> SharedFilePaths {
-        cluster_record::file_paths(&self.registrar.settings.forest)
-    }
-
-    async fn read(&self, dir: &OpenedShare) -> Result<ClusterRecordRead, Fault> {
-        let mut verifier = self.registrar.verifier(dir).await?;
-        let timeouts = self.registrar.timeouts.clone();
-        let files = self.paths();
-        let path = verifier.backend.display_path(&files.file);
-        let read = move || {
-            let (file, error) =
-                match forest_shared_file::read(&*verifier.backend, &SystemClock, &timeouts, &files) {
-                    Ok(parsed) => (parsed.value, None),
-                    Err(FileReadError::Missing(_)) => (ClusterRecordFile::empty(), None),
-                    Err(err) => (ClusterRecordFile::empty(), Some(err)),
-                };
-            ClusterRecordRead { view: verifier.verify_record(&file), verifier, error }
-        };
-        self.registrar.run_read(&path, read).await
-    }
-
-    /// Like [`Self::update`], for a `change` that needs the verifier or can fail. A repair also counts as written.
-    async fn write(
-        &self,
-        dir: &OpenedShare,
-        mut change: impl FnMut(&mut ShareVerifier, &ClusterRecordFile) -> Result<Option<ClusterRecordFile>, Fault>
-        + Send
-        + 'static,
-    ) -> Result<bool, Fault> {
-        let mut verifier = self.registrar.verifier(dir).await?;
-        let cached = verifier.known_record().cloned();
-        let change = move |file: &ClusterRecordFile| {
-            let view = verifier.verify_record(file);
-            verifier.require_writable()?;
-            let changed = change(&mut verifier, &view.record)?;
-            let document = verifier.document.content();
-            let key = StatementKey::Node(&verifier.document.key);
-            match changed {
-                Some(changed) => Ok(Some(view.sign(changed, document, key))),
-                None => Ok(view.repaired(document, key)),
-            }
-        };
-
-        let options = FileUpdateOptions { files: self.paths(), create_missing: true, intent: None };
-        let outcome = self.registrar.update_file(dir, options, cached, change).await?;
-        Ok(matches!(outcome, FileUpdateOutcome::Committed { .. }))
-    }
-
-    /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.
-    fn bootstrap(&self, verifier: &mut ShareVerifier) -> Result<Option<ClusterRecordFile>, Fault> {
-        let NodeRegistrar { settings, timeouts, .. } = &self.registrar;
-        let file = match forest_shared_file::read(
-            &*verifier.backend,
-            &SystemClock,
-            timeouts,
-            &self.registrar.files(),
-        ) {
-            Ok(parsed) => parsed.value,
-            // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
-            Err(FileReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),
-            Err(err) => return Err(to_fault(&err)),
-        };
-        let registry = verifier.verify_registry(&file).registry;
-        if let Some(since) = registry.tombstone(&settings.forest, &settings.node) {
-            return Err(removed_fault(settings, &since));
-        }
-
-        let document = verifier.document.content();
-        self.require_founder(document)?;
-        // The nodes of other tools sign nothing, and use no cluster record.
-        let entries = registry.entries(&settings.forest);
-        if entries.iter().any(|entry| entry.id != settings.node.as_str() && entry.signature().is_some()) {
-            return Err(self.lost_fault());
-        }
-
-        let bootstrap_id = Secret::generate().expose().to_owned();
-        // Write the marker first, because without it no node would be allowed to start the first server.
-        JoinMarkerFile::new(settings).write_phase(&bootstrap_id, MetaGroupJoinPhase::Bootstrapping)?;
-        let mut record =
-            ClusterRecordFile::empty().bootstrap(&settings.node, &bootstrap_id, Timestamp::now());
-        if self.can_use_named_accounts()? {
-            record = record.and_then(|record| record.with_named_accounts());
-        }
-
-        let planted = document.membership.in_state(MemberState::Joining);
-        // A pair bootstrap relies on the generated configuration of the first two servers.
-        if EngineProperties::of(settings).reads_generated_config && planted.len() >= MIN_NODES_WITHOUT_WITNESS
-        {
-            return Ok(record.and_then(|record| record.with_pair_bootstrap()));
-        }
-        Ok(record)
-    }
-
-    /// Returns whether this founder's engine takes accounts, and its store is no member of a cluster that uses `$G`. A
-    /// standalone store does not count, because no engine starts on it.
-    fn can_use_named_accounts(&self) -> Result<bool, Fault> {
-        let settings = &self.registrar.settings;
-        let dir = &settings.engine.data_dir;
-        Ok(EngineProperties::of(settings).reads_generated_config
-            && (store::classify(dir)? != JetStreamStoreContentKind::Clustered
-                || store::has_account(dir, DEFAULT_ACCOUNT)?))
-    }
-
-    fn require_founder(&self, document: &ForestDocument) -> Result<(), Fault> {
-        let settings = &self.registrar.settings;
-        if document.may_bootstrap(&settings.node) || StateFileKind::BootstrapConsent.path(settings).exists() {
-            return Ok(());
-        }
-        if document.membership.status == ForestLifecycleStatus::Active {
-            return Err(self.lost_fault());
-        }
-        let message = format!("waiting for the forest's first node to write {}", self.paths().file);
-        Err(Fault::new(Reason::SecretsMissing, message))
-    }
-
-    fn lost_fault(&self) -> Fault {
-        let file = self.paths().file;
-        let message = format!(
-            "{file} is missing or invalid and this node has no cached copy; a new one would split the forest"
-        );
-        Fault::new(Reason::SecretsLost, message)
-    }
-
     fn problem_fault(&self, problem: ClusterRecordProblem) -> Fault {
         let (reason, text) = match problem {
             ClusterRecordProblem::Missing => (Reason::SecretsMissing, "does not exist yet"),
@@ -299,65 +108,9 @@ impl ClusterRecordStore {
     }
 }
 
-/// Returns the `summary` of an update only if it `was_written`. Another node may have changed the record first.
-pub(super) fn describe_update(was_written: bool, summary: &str) -> String {
-    if was_written {
-        summary.to_owned()
-    } else {
-        "the cluster record has changed since the last check; nothing was written".to_owned()
-    }
-}
-
-fn to_fault(err: &FileReadError) -> Fault {
-    Fault::new(err.reason(), format_chain(err))
-}
-
 fn share_dir(share: &ObservedShare) -> Result<&OpenedShare, Fault> {
     share
         .dir
         .as_deref()
         .ok_or_else(|| Fault::new(Reason::SecretsMissing, "the share directory is not available"))
-}
-
-impl ReconcileStep for ClusterRecordStore {
-    type Inputs = ObservedShare;
-
-    fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
-        observed.share.clone()
-    }
-
-    async fn check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
-        self.run_check(share).await.unwrap_or_else(|fault| Err(fault).into())
-    }
-
-    async fn apply(self, share: ObservedShare) -> Result<String, Fault> {
-        Ok(match self.ensure_bootstrapped(share_dir(&share)?).await? {
-            true => "wrote the cluster record".to_owned(),
-            false => "the cluster record is up to date".to_owned(),
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::reconciler::steps::registry::tests::member;
-
-    #[tokio::test]
-    async fn repair_of_the_file_does_not_count_as_the_requested_change() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = ClusterRecordStore::new(member(dir.path(), ForestLifecycleStatus::Active));
-        let share = store.registrar.open_dir().await.unwrap();
-        let founder = store.registrar.settings.node.clone();
-        let bootstrap = move |file: &ClusterRecordFile| file.bootstrap(&founder, "first", Timestamp::now());
-        assert!(store.update(&share, bootstrap).await.unwrap());
-
-        let read = store.read(&share).await.unwrap();
-        read.verifier.remember_record(&read.view);
-        let path = dir.path().join("share").join(store.paths().file);
-        std::fs::remove_file(&path).unwrap();
-
-        assert!(!store.update(&share, |_| None).await.unwrap());
-        assert!(path.exists(), "the update should have repaired the file");
-    }
 }

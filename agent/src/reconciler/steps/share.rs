@@ -13,14 +13,13 @@ use forest_host::share::{ShareDir, ShareDirError, ShareMountStep, mount_helper};
 use forest_shared_file::RegistryBackendErrorKind;
 use rustix::io::Errno;
 
-use super::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
-use super::registry::READ_TIMEOUT;
+use crate::host::blocking::{ensure_dir_creatable, hung_fault, run_blocking};
 use crate::host::opened_share::OpenedShare;
 use crate::host::share_volume::ShareVolumeChecker;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
-use crate::reconciler::steps::{
-    BuiltInShare, NodeRegistrar, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
-};
+use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::share::client::READ_TIMEOUT;
+use crate::share::{BuiltInShare, NodeRegistrar};
 
 /// Timeout for opening or creating a local directory.
 const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,10 +1,12 @@
 //! The interface of a reconcile step: a name, a check and an apply.
 
+pub(super) mod server_launch;
+
 use forest_basics::fault::Fault;
 use forest_core::health::ReconcileStepName;
 use futures::future::{BoxFuture, FutureExt};
 
-use super::blocking::run_blocking;
+use crate::host::blocking::run_blocking;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 
 /// Returns the reconcile steps that must be in sync before `step` is checked.

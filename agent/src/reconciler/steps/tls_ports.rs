@@ -16,9 +16,9 @@ use forest_core::spec::{NimsforestHttpPorts, PortSpec};
 use forest_core::streams::format_count;
 use tokio::net::TcpSocket;
 
-use super::blocking::run_blocking;
 use crate::application_ports::{ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
+use crate::host::blocking::run_blocking;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedSecrets, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::{EngineProperties, launch_options};

@@ -17,14 +17,12 @@ use tokio::sync::Mutex as AsyncMutex;
 use self::decide::{
     ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
 };
-use super::blocking::run_blocking;
-use super::registry::NodeRegistrar;
-use super::secrets::{ClusterRecordStore, describe_update};
-use super::server_binary::AuxiliaryServerBinary;
-use super::server_launch::{AuxiliaryServerControl, validate_and_stage};
+use super::binaries::auxiliary::AuxiliaryServerBinary;
+use super::step::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::data::witness_replicas;
+use crate::host::blocking::run_blocking;
 use crate::membership::admin_server::AdminServerLauncher;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::plan::QuorumWitnessPlan;
@@ -44,6 +42,8 @@ use crate::servers::engine::server_options::LoadedServerOptionsFile;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::reload::ServerReloader;
 use crate::servers::witness;
+use crate::share::client::NodeRegistrar;
+use crate::share::cluster_record::{ClusterRecordStore, describe_update};
 
 mod decide;
 mod meta_request;

@@ -13,6 +13,7 @@ use super::decide::EngineRunOrStopRequest;
 use super::desired::{DesiredEngine, EngineRunSpec};
 use super::store_options::RunningEngineStore;
 use super::{EngineComparison, EngineReconcileStep};
+use crate::host::blocking::run_blocking;
 use crate::host::state_file::StateFileKind;
 use crate::membership::client_gate::ClientAdmissionGate;
 use crate::membership::join_marker::JoinMarkerFile;
@@ -21,13 +22,12 @@ use crate::membership::start_order::wait_for_route_port;
 use crate::nimsforest::planned_stop;
 use crate::node::{ObservedClusterMember, ObservedShare};
 use crate::reconciler::steps::ReconcileDecision;
-use crate::reconciler::steps::blocking::run_blocking;
-use crate::reconciler::steps::secrets::describe_update;
-use crate::reconciler::steps::server_launch::validate_and_stage;
+use crate::reconciler::steps::step::server_launch::validate_and_stage;
 use crate::servers::engine::lame_duck;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::store::options_file::StoreOptionsFile;
 use crate::servers::reload::ServerReloader;
+use crate::share::cluster_record::describe_update;
 
 impl EngineReconcileStep {
     pub(super) async fn run_apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {

@@ -10,8 +10,8 @@ use forest_host::atomic_file::{FileIdentity, file_identity};
 
 use super::EngineReconcileStep;
 use super::desired::EngineRunSpec;
+use crate::host::blocking::run_blocking;
 use crate::node::ObservedClusterMember;
-use crate::reconciler::steps::blocking::run_blocking;
 
 /// Maximum wait for a running NimsForest to report its embedded server version.
 const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,8 +84,9 @@ mod tests {
     use super::*;
     use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
     use crate::node::{ObservedChildProcess, ProbedClusterState};
-    use crate::reconciler::steps::{AuxiliaryServerBinary, NodeRegistrar};
+    use crate::reconciler::steps::AuxiliaryServerBinary;
     use crate::servers::engine::version::BinaryVersionCache;
+    use crate::share::NodeRegistrar;
 
     /// In this test the embedded NATS server version cannot be read from the NimsForest binary, and no previous agent
     /// run has recorded it.

@@ -18,13 +18,13 @@ use jiff::Timestamp;
 
 use super::EngineReconcileStep;
 use super::server_options::witness_restart_fault;
+use crate::host::blocking::run_blocking;
 use crate::host::state_file::StateFileKind;
 use crate::membership::gate::NodeGate;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
 use crate::nimsforest::planned_stop::{self, NextStart};
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
-use crate::reconciler::steps::blocking::run_blocking;
 use crate::servers::engine::config_files::staged_path;
 use crate::servers::engine::lame_duck;
 use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};

@@ -1,7 +1,7 @@
 use forest_core::signed_document::ForestLifecycleStatus;
 
 use super::*;
-use crate::reconciler::steps::registry::tests::member;
+use crate::share::client::registration::tests::member;
 
 #[tokio::test]
 async fn leave_is_not_reported_as_recorded_if_one_is_already_in_progress() {

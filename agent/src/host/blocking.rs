@@ -74,7 +74,7 @@ pub fn ensure_dir_creatable(dir: &Path, reason: Reason) -> Result<(), Fault> {
 }
 
 /// Converts an I/O worker error to a `registry_hung` fault.
-pub(super) fn hung_fault(err: &IoWorkerError) -> Fault {
+pub(crate) fn hung_fault(err: &IoWorkerError) -> Fault {
     Fault::new(Reason::RegistryHung, format_chain(err))
 }
 

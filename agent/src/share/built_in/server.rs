@@ -19,9 +19,9 @@ use super::BuiltInShare;
 use super::directory::{self, HostedDirectory};
 use crate::health::member_tls::{MemberConnectionHandler, MemberStream};
 use crate::node::AcceptedDocument;
-use crate::reconciler::steps::document_copy::removal_document;
-use crate::reconciler::steps::registry_cache::read_cached_record;
-use crate::reconciler::steps::{RegistryCache, deliver_document};
+use crate::share::cache::read_cached_record;
+use crate::share::document::own_copy::removal_document;
+use crate::share::{RegistryCache, deliver_document};
 
 /// Maximum wait for the disk. The caller has given up by then.
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -14,8 +14,9 @@ use tokio::sync::{Notify, watch};
 
 use crate::agent_client::AgentEndpoint;
 use crate::config::AgentSettings;
+use crate::host::blocking::run_blocking;
 use crate::node::{NodeStatus, ObservedNodeState, ObservedShare};
-use crate::reconciler::steps::{BuiltInShare, deliver_document, run_blocking};
+use crate::share::{BuiltInShare, deliver_document};
 
 /// Pause between two requests while a check suggests that the node has missed a change.
 const TROUBLED_INTERVAL: Duration = Duration::from_secs(3);

@@ -13,11 +13,11 @@ const OVERWRITTEN_ADDRESS_TTL: Duration = Duration::from_secs(600);
 /// Detects another machine with this node's id. Holds the addresses that this process has overwritten in its registry
 /// entry, each with the time.
 #[derive(Debug, Default)]
-pub(super) struct DuplicateNodeIdDetector(BTreeMap<String, Instant>);
+pub(crate) struct DuplicateNodeIdDetector(BTreeMap<String, Instant>);
 
 impl DuplicateNodeIdDetector {
     /// Records that the unresponsive `addresses` in this node's registry entry were replaced with `own_address`.
-    pub(super) fn record_overwritten(&mut self, addresses: Vec<String>, own_address: &str, now: Instant) {
+    pub(crate) fn record_overwritten(&mut self, addresses: Vec<String>, own_address: &str, now: Instant) {
         self.0.retain(|_, overwritten_at| {
             now.saturating_duration_since(*overwritten_at) < OVERWRITTEN_ADDRESS_TTL
         });
@@ -28,13 +28,13 @@ impl DuplicateNodeIdDetector {
 
     /// Records that the agent at `address`, which may share this node's id, has responded. From now on, a failed probe
     /// is enough to consider it dead.
-    pub(super) fn record_response(&mut self, address: &str) {
+    pub(crate) fn record_response(&mut self, address: &str) {
         self.0.remove(address);
     }
 
     /// Returns whether `address` was recently overwritten in this node's registry entry, so that its reappearance there
     /// proves that its agent is alive.
-    pub(super) fn was_recently_overwritten(&self, address: &str, now: Instant) -> bool {
+    pub(crate) fn was_recently_overwritten(&self, address: &str, now: Instant) -> bool {
         self.0.get(address).is_some_and(|overwritten_at| {
             now.saturating_duration_since(*overwritten_at) < OVERWRITTEN_ADDRESS_TTL
         })

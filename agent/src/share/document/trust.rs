@@ -25,7 +25,7 @@ use crate::node::AcceptedDocument;
 ///
 /// # Errors
 /// Returns the reason why the node keeps `known`.
-pub(super) fn accept(
+pub(crate) fn accept(
     settings: &AgentSettings,
     key: &NodeKey,
     known: Option<&AcceptedDocument>,
@@ -37,7 +37,7 @@ pub(super) fn accept(
 }
 
 /// Decides like [`accept`], and decrypts nothing.
-pub(super) fn verify(
+pub(crate) fn verify(
     settings: &AgentSettings,
     known: Option<&AcceptedDocument>,
     file: &SignedForestDocument,
@@ -59,12 +59,12 @@ pub(super) fn verify(
 
 /// Returns whether the node follows the document that it has `stored` itself. A closed one goes back to a pinned key, so it
 /// outlasts a change of the pins. An open one counts only while the node pins no key.
-pub(super) fn accepts_own_copy(settings: &AgentSettings, stored: &AcceptedDocument) -> bool {
+pub(crate) fn accepts_own_copy(settings: &AgentSettings, stored: &AcceptedDocument) -> bool {
     !stored.is_open() || settings.operator.keys.is_empty()
 }
 
 /// Checks that `file` is an undamaged document of this forest, regardless of its signer.
-pub(super) fn verify_integrity(
+pub(crate) fn verify_integrity(
     settings: &AgentSettings,
     file: &SignedForestDocument,
 ) -> Result<TrustedDocument, DocumentRejection> {
@@ -92,7 +92,7 @@ fn verify_open(
 }
 
 /// Returns the members of `other` of which `document` knows neither the id nor the key.
-pub(super) fn lost_members<'a>(
+pub(crate) fn lost_members<'a>(
     document: &ForestDocument,
     other: &'a ForestDocument,
 ) -> Vec<(&'a NodeId, &'a NodePublicKey)> {
@@ -102,7 +102,7 @@ pub(super) fn lost_members<'a>(
     members.filter(|(node, key)| document.key_of(node).is_none() && !keys.contains(key)).collect()
 }
 
-pub(super) fn rejection_fault(settings: &AgentSettings, rejection: &DocumentRejection) -> Fault {
+pub(crate) fn rejection_fault(settings: &AgentSettings, rejection: &DocumentRejection) -> Fault {
     let path = document_paths(&settings.forest).file;
     if matches!(rejection, DocumentRejection::UnknownSigner(_)) && settings.operator.keys.is_empty() {
         let message = format!(

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use forest_basics::fault::Fault;
 use forest_host::supervisor::{ChildCommand, ChildProcessControlRequest};
 
-use super::blocking::run_blocking;
 use crate::config::AgentSettings;
+use crate::host::blocking::run_blocking;
 use crate::node::{ChildProcessName, DesiredRunSender, ObservedShare};
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server;
@@ -15,7 +15,7 @@ use crate::servers::engine::nats_server;
 ///
 /// # Errors
 /// Fails like [`nats_server::check_config`], with the secrets of the operator's options masked.
-pub(super) async fn validate_and_stage(
+pub(in crate::reconciler::steps) async fn validate_and_stage(
     spec: &ServerLaunchSpec,
     settings: &AgentSettings,
     share: &ObservedShare,
@@ -35,35 +35,38 @@ pub(super) async fn validate_and_stage(
 
 /// Sends requests to the supervisor of the witness or the ingress server, and remembers whether the server should run.
 #[derive(Clone)]
-pub(super) struct AuxiliaryServerControl {
+pub(in crate::reconciler::steps) struct AuxiliaryServerControl {
     child: ChildProcessName,
     supervisor_tx: DesiredRunSender,
     desired: Arc<Mutex<Option<ChildProcessControlRequest>>>,
 }
 
 impl AuxiliaryServerControl {
-    pub(super) fn new(child: ChildProcessName, supervisor_tx: DesiredRunSender) -> Self {
+    pub(in crate::reconciler::steps) fn new(
+        child: ChildProcessName,
+        supervisor_tx: DesiredRunSender,
+    ) -> Self {
         Self { child, supervisor_tx, desired: Arc::default() }
     }
 
-    pub(super) fn request_run(&self, command: &ChildCommand) {
+    pub(in crate::reconciler::steps) fn request_run(&self, command: &ChildCommand) {
         self.set_desired(ChildProcessControlRequest::Run(command.clone()));
     }
 
-    pub(super) fn request_stop(&self, reason: &str) {
+    pub(in crate::reconciler::steps) fn request_stop(&self, reason: &str) {
         self.set_desired(ChildProcessControlRequest::Stop { reason: reason.to_owned() });
     }
 
-    pub(super) fn is_run_requested(&self, command: &ChildCommand) -> bool {
+    pub(in crate::reconciler::steps) fn is_run_requested(&self, command: &ChildCommand) -> bool {
         matches!(&*self.desired(), Some(ChildProcessControlRequest::Run(requested)) if requested == command)
     }
 
-    pub(super) fn is_stop_requested(&self) -> bool {
+    pub(in crate::reconciler::steps) fn is_stop_requested(&self) -> bool {
         matches!(*self.desired(), Some(ChildProcessControlRequest::Stop { .. }))
     }
 
     /// Sends a request, such as a restart, without remembering it as the desired state.
-    pub(super) fn send(&self, request: ChildProcessControlRequest) {
+    pub(in crate::reconciler::steps) fn send(&self, request: ChildProcessControlRequest) {
         // Sending fails only while the agent is shutting down.
         let _ = self.supervisor_tx.send((self.child, request));
     }

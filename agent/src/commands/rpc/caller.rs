@@ -11,7 +11,7 @@ use forest_core::rpc::{self, AnyAgentRequest, RpcFileWriter, RpcMessage};
 use serde::de::IgnoredAny;
 use tokio_util::sync::CancellationToken;
 
-use super::pipeline::BackgroundReader;
+use crate::data::backup::pipeline::BackgroundReader;
 
 const MAX_QUEUED_CHUNKS: usize = 4;
 

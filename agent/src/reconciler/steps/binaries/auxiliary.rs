@@ -6,16 +6,16 @@ use std::path::PathBuf;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
-use super::binaries::BinaryDownloadStep;
-use super::blocking::run_blocking;
+use super::BinaryDownloadStep;
 use crate::config::{AgentSettings, BinaryPathAndDownloadSource};
+use crate::host::blocking::run_blocking;
 use crate::node::ObservedShare;
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
 pub struct AuxiliaryServerBinary {
     /// The path of the nats-server for the witness, ingress or standby server.
-    pub(super) path: PathBuf,
+    pub(in crate::reconciler::steps) path: PathBuf,
     /// The reconcile step that downloads the auxiliary nats-server binary, if a download is configured.
     downloader: Option<BinaryDownloadStep>,
 }
@@ -33,7 +33,10 @@ impl AuxiliaryServerBinary {
     ///
     /// # Errors
     /// Fails if there is a problem that a download cannot fix now.
-    pub(super) fn pending_download(&self, share: &ObservedShare) -> Result<Option<Fault>, Fault> {
+    pub(in crate::reconciler::steps) fn pending_download(
+        &self,
+        share: &ObservedShare,
+    ) -> Result<Option<Fault>, Fault> {
         let Some(downloader) = &self.downloader else {
             return Ok(None);
         };
@@ -45,7 +48,10 @@ impl AuxiliaryServerBinary {
     }
 
     /// Downloads the nats-server binary for the witness, ingress or standby server if necessary.
-    pub(super) async fn download_if_needed(&self, share: &ObservedShare) -> Result<(), Fault> {
+    pub(in crate::reconciler::steps) async fn download_if_needed(
+        &self,
+        share: &ObservedShare,
+    ) -> Result<(), Fault> {
         let this = self.clone();
         let share_copy = share.clone();
         let pending = run_blocking(move || this.pending_download(&share_copy)).await?;

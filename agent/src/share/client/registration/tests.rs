@@ -6,11 +6,12 @@ use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use futures::FutureExt as _;
 
 use super::*;
+use crate::host::blocking::DiskThreadQuota;
 use crate::host::node_key;
-use crate::reconciler::steps::{DiskThreadQuota, deliver_document};
+use crate::share::deliver_document;
 
 /// Returns the registrar of the only member of a forest with this `status`. All its files are in `dir`.
-pub(in crate::reconciler::steps) fn member(dir: &Path, status: ForestLifecycleStatus) -> NodeRegistrar {
+pub(crate) fn member(dir: &Path, status: ForestLifecycleStatus) -> NodeRegistrar {
     let mut settings =
         AgentSettings::parse("{forest_id: grove, node_id: n1}", Path::new("agent.yaml")).unwrap();
     settings.state_dir = dir.join("state");

@@ -15,8 +15,8 @@ use jiff::Timestamp;
 
 use super::admission_queue::AdmissionRequest;
 use crate::config::AgentSettings;
-use crate::reconciler::steps::trust::{lost_members, verify_integrity};
 use crate::servers::engine::open_forest_spec;
+use crate::share::document::trust::{lost_members, verify_integrity};
 
 /// What one node wants from the document. Its own admission is always part of that.
 #[derive(Debug)]

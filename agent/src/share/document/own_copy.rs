@@ -17,11 +17,11 @@ use forest_core::spec::MAX_NODES;
 use forest_host::atomic_file::{FileIdentity, file_identity};
 use serde::{Deserialize, Serialize};
 
-use super::trust::{self, rejection_fault};
 use crate::config::AgentSettings;
 use crate::host::node_key;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::node::AcceptedDocument;
+use crate::share::document::trust::{self, rejection_fault};
 
 #[derive(Serialize, Deserialize)]
 struct StoredSignedDocument {
@@ -87,7 +87,7 @@ fn write(settings: &AgentSettings, accepted: &AcceptedDocument) -> Result<Stored
 }
 
 /// Returns the newer of the stored document and the one `in_memory`, which prevents a replay while the disk is full.
-pub(super) fn newest(
+pub(crate) fn newest(
     settings: &AgentSettings,
     key: &NodeKey,
     in_memory: Option<AcceptedDocument>,
@@ -107,7 +107,7 @@ pub(super) fn newest(
 }
 
 /// Stores `accepted`, unless another process has stored a successor in the meantime. Returns the stored document.
-pub(super) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Result<AcceptedDocument, Fault> {
+pub(crate) fn store(settings: &AgentSettings, accepted: AcceptedDocument) -> Result<AcceptedDocument, Fault> {
     let _lock = node_key::lock(settings)?;
     let stored = newest(settings, &accepted.key, None);
     // The stored document counts towards a majority, so it also wins against one of the same counter.
@@ -148,7 +148,7 @@ fn removal_file(settings: &AgentSettings, key: &NodePublicKey) -> AgentStateFile
 }
 
 /// Returns the document that removed the member with `key`, unless this node has skipped that version.
-pub(super) fn removal_document(
+pub(crate) fn removal_document(
     settings: &AgentSettings,
     key: &NodePublicKey,
 ) -> Option<SignedForestDocument> {
@@ -203,7 +203,7 @@ pub fn stored_document(settings: &AgentSettings) -> Option<AcceptedDocument> {
 }
 
 /// Returns a value that changes whenever another document is stored.
-pub(super) fn stored_document_identity(settings: &AgentSettings) -> Option<FileIdentity> {
+pub(crate) fn stored_document_identity(settings: &AgentSettings) -> Option<FileIdentity> {
     file_identity(AgentStateFile::<StoredSignedDocument>::new(settings).path())
 }
 

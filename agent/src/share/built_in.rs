@@ -21,10 +21,10 @@ use forest_shared_file::remote::{FileOperation, FileReply, ShareChannel, ShareFa
 
 use self::client::HostClient;
 use self::directory::HostedDirectory;
-use super::document_copy::{stored_document, stored_document_identity};
 use crate::agent_client::AgentEndpoint;
 use crate::config::AgentSettings;
 use crate::node::AcceptedDocument;
+use crate::share::document::own_copy::{stored_document, stored_document_identity};
 
 /// One process's access to the built-in share. Its clones share their connections.
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ impl BuiltInShare {
     }
 
     /// Checks that the host responds, and returns a status for people.
-    pub(super) fn check(&self) -> Result<String, ShareFailure> {
+    pub(crate) fn check(&self) -> Result<String, ShareFailure> {
         self.send(FileOperation::List(String::new()))?;
         let document = self.document()?;
         let content = document.content();
@@ -74,7 +74,7 @@ impl BuiltInShare {
     }
 
     /// Deletes the directories from which the share has been moved.
-    pub(super) fn delete_earlier_generations(&self) {
+    pub(crate) fn delete_earlier_generations(&self) {
         if let Some(document) =
             self.document().ok().filter(|document| !document.content().proposes_share_move())
         {
@@ -83,7 +83,7 @@ impl BuiltInShare {
     }
 
     /// Returns the unverified document of `peer`, if its counter is higher than `after`.
-    pub(super) fn fetch_document(&self, peer: &AgentEndpoint, after: u64) -> Option<SignedForestDocument> {
+    pub(crate) fn fetch_document(&self, peer: &AgentEndpoint, after: u64) -> Option<SignedForestDocument> {
         let mut connection =
             client::connect(&self.document().ok()?, peer.address, peer.key.as_ref()?).ok()?;
         client::exchange(&mut connection, &ShareRequest::DocumentAfter(after)).ok()?.ok()?

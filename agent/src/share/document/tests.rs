@@ -11,8 +11,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::reconciler::steps::BuiltInShare;
-use crate::reconciler::steps::document_copy::{
+use crate::share::BuiltInShare;
+use crate::share::document::own_copy::{
     accepted_document, authorized_document, deliver_document, export_secrets, removal_document,
     stored_document,
 };

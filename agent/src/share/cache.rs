@@ -12,21 +12,21 @@ use forest_host::atomic_file::{create_parent_dirs, write_atomic};
 use forest_shared_file::SharedFile;
 
 use crate::config::AgentSettings;
+use crate::host::blocking::run_blocking;
 use crate::host::state_file::StateFileKind;
 use crate::membership::removal_marker::RemovalMarker;
-use crate::reconciler::steps::run_blocking;
 
 /// Name of the cached cluster record in `state_dir`.
 const RECORD_CACHE_FILE: &str = StateFileKind::ClusterRecordCache.name();
 
 /// Returns the cached cluster record as it was signed.
-pub(super) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordFile> {
+pub(crate) fn read_cached_record(state_dir: &Path) -> Option<ClusterRecordFile> {
     let cached = ClusterRecordFile::parse(&std::fs::read(state_dir.join(RECORD_CACHE_FILE)).ok()?).ok()?;
     cached.record().is_some().then_some(cached)
 }
 
 /// Caches the verified cluster record. Blocks.
-pub(super) fn cache_record(state_dir: &Path, record: &ClusterRecordFile) {
+pub(crate) fn cache_record(state_dir: &Path, record: &ClusterRecordFile) {
     if read_cached_record(state_dir).as_ref() != Some(record)
         && let Err(err) = write_atomic(&state_dir.join(RECORD_CACHE_FILE), record.render().as_bytes(), 0o600)
     {

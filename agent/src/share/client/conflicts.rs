@@ -21,13 +21,13 @@ use crate::node::{NodeAddresses, ObservedEngine, ObservedShare};
 const MAX_CONCURRENT_PROBES: usize = 16;
 
 impl NodeRegistrar {
-    pub(super) fn duplicate_detector(&self) -> std::sync::MutexGuard<'_, DuplicateNodeIdDetector> {
+    pub(crate) fn duplicate_detector(&self) -> std::sync::MutexGuard<'_, DuplicateNodeIdDetector> {
         self.duplicate_detector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records this machine's address in the registry entry that a live clone of this machine holds, so that the clone
     /// detects the conflict.
-    pub(super) async fn report_clone(
+    pub(crate) async fn report_clone(
         &self,
         dir: &OpenedShare,
         addresses: &NodeAddresses,
@@ -59,7 +59,7 @@ impl NodeRegistrar {
     }
 
     /// Probes each registry entry's address to find out whether the agent that wrote it is alive.
-    pub(super) async fn probe_entries(
+    pub(crate) async fn probe_entries(
         &self,
         entries: Vec<RegistryNodeEntry>,
         probes: &mut NodeLivenessResults,

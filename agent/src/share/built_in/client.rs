@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use crate::config::AgentSettings;
 use crate::health::member_tls;
 use crate::node::AcceptedDocument;
-use crate::reconciler::steps::RegistryCache;
+use crate::share::RegistryCache;
 
 /// It allows for one lost packet, which is retransmitted after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);

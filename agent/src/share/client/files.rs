@@ -10,14 +10,14 @@ use forest_shared_file::{
     RegistryBackendErrorKind, SharedFile, SystemClock,
 };
 
+use crate::host::blocking::hung_fault;
 use crate::host::opened_share::OpenedShare;
 use crate::node::AcceptedDocument;
-use crate::reconciler::steps::blocking::hung_fault;
-use crate::reconciler::steps::registry::{NodeRegistrar, read_fault};
-use crate::reconciler::steps::trust;
+use crate::share::client::{NodeRegistrar, read_fault};
+use crate::share::document::trust;
 
 /// The unverified document on the share, or the reason why there is none.
-pub(super) type OfferedDocument = Result<SignedForestDocument, DocumentRejection>;
+pub(crate) type OfferedDocument = Result<SignedForestDocument, DocumentRejection>;
 
 impl NodeRegistrar {
     /// Applies `change` to a file under the registry lease, and repairs it from `cached`. If `options` allow the
@@ -25,7 +25,7 @@ impl NodeRegistrar {
     ///
     /// # Errors
     /// Fails if `change` fails or the file cannot be written.
-    pub(in crate::reconciler::steps) async fn update_file<D: SharedFile + Send + 'static>(
+    pub(crate) async fn update_file<D: SharedFile + Send + 'static>(
         &self,
         dir: &OpenedShare,
         options: FileUpdateOptions,
@@ -62,7 +62,7 @@ impl NodeRegistrar {
     }
 
     /// Returns the share's signed document if it is a successor of `known`. Blocks, and may run under the lease.
-    pub(in crate::reconciler::steps) fn newer_document(
+    pub(crate) fn newer_document(
         &self,
         backend: &dyn RegistryBackend,
         known: &AcceptedDocument,
@@ -80,7 +80,7 @@ impl NodeRegistrar {
     ///
     /// # Errors
     /// Fails if the share hangs or reports an error.
-    pub(super) async fn read_signed(&self, dir: &OpenedShare) -> Result<OfferedDocument, Fault> {
+    pub(crate) async fn read_signed(&self, dir: &OpenedShare) -> Result<OfferedDocument, Fault> {
         let backend = self.backend(dir)?;
         let timeouts = self.timeouts.clone();
         let files = signed_document::document_paths(&self.settings.forest);
@@ -97,7 +97,7 @@ impl NodeRegistrar {
     }
 
     /// Returns whether a command is seen to hold the forest's operation lock.
-    pub(super) async fn is_forest_locked(&self, dir: &OpenedShare) -> bool {
+    pub(crate) async fn is_forest_locked(&self, dir: &OpenedShare) -> bool {
         let Ok(backend) = self.backend(dir) else { return false };
         let forest = self.settings.forest.clone();
         let list = move || operation_lock::unexpired_files(&*backend, &forest);

@@ -12,11 +12,12 @@ use forest_shared_file::{RegistryBackend, SharedFile as _};
 use jiff::Timestamp;
 
 use super::{NodeRegistrar, read_fault};
+use crate::host::blocking::run_blocking;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::node::AcceptedDocument;
-use crate::reconciler::steps::registry_cache::{RegistryCache, read_cached_record};
-use crate::reconciler::steps::{run_blocking, stored_document};
+use crate::share::cache::{RegistryCache, read_cached_record};
+use crate::share::stored_document;
 
 /// Time for which a forgery is still reported after it was last seen. The agents remove it at once, so the warning would
 /// otherwise go unnoticed.
@@ -24,7 +25,7 @@ const TAMPERING_REPORT_TTL: Duration = Duration::from_secs(60);
 
 /// What this process has verified so far.
 #[derive(Debug, Default)]
-pub(super) struct VerifiedShareState {
+pub(crate) struct VerifiedShareState {
     document: Option<AcceptedDocument>,
     registry: Option<Arc<VerifiedRegistry>>,
     record: Option<Arc<VerifiedClusterRecord>>,
@@ -33,16 +34,16 @@ pub(super) struct VerifiedShareState {
 
 /// Verifies files against what the node knew when the verifier was created. Create it before reading them, because a
 /// file would otherwise look like a replay if it has changed in between. Its methods block on the share.
-pub(in crate::reconciler::steps) struct ShareVerifier {
+pub(crate) struct ShareVerifier {
     registrar: NodeRegistrar,
-    pub(in crate::reconciler::steps) backend: Box<dyn RegistryBackend>,
-    pub(in crate::reconciler::steps) document: AcceptedDocument,
+    pub(crate) backend: Box<dyn RegistryBackend>,
+    pub(crate) document: AcceptedDocument,
     registry: Option<Arc<VerifiedRegistry>>,
     record: Option<Arc<VerifiedClusterRecord>>,
 }
 
 impl ShareVerifier {
-    pub(in crate::reconciler::steps) fn verify_registry(&mut self, file: &Registry) -> VerifiedRegistry {
+    pub(crate) fn verify_registry(&mut self, file: &Registry) -> VerifiedRegistry {
         let view = file.verified(self.document.content(), self.registry.as_deref());
         if !view.needs_repair() {
             return view;
@@ -56,10 +57,7 @@ impl ShareVerifier {
         file.verified(self.document.content(), self.registry.as_deref())
     }
 
-    pub(in crate::reconciler::steps) fn verify_record(
-        &mut self,
-        file: &ClusterRecordFile,
-    ) -> VerifiedClusterRecord {
+    pub(crate) fn verify_record(&mut self, file: &ClusterRecordFile) -> VerifiedClusterRecord {
         let mut view = file.verified(self.document.content(), self.record.as_deref());
         if view.problem.is_some() {
             let has_newer_document = self.refresh_document();
@@ -73,7 +71,7 @@ impl ShareVerifier {
     }
 
     /// Fails if this node must not write, because readers would reject its signature or the files are being deleted.
-    pub(in crate::reconciler::steps) fn require_writable(&self) -> Result<(), Fault> {
+    pub(crate) fn require_writable(&self) -> Result<(), Fault> {
         let AcceptedDocument { node, .. } = &self.document;
         let forest = &self.document.content().forest;
         if self.document.content().is_being_removed() {
@@ -91,7 +89,7 @@ impl ShareVerifier {
 
     /// Returns the content to write after `view` has been `changed`, with this node's entry signed. Without a change, that
     /// is only the repair that the file may need.
-    pub(super) fn sign_registry(
+    pub(crate) fn sign_registry(
         &self,
         view: &VerifiedRegistry,
         changed: Option<Registry>,
@@ -107,26 +105,26 @@ impl ShareVerifier {
     }
 
     /// Returns the intent with which the lease holder can add or update this node's entry.
-    pub(super) fn intent(&self, registration: &NodeRegistration) -> Option<String> {
+    pub(crate) fn intent(&self, registration: &NodeRegistration) -> Option<String> {
         let empty = Registry::empty();
         let known = self.registry.as_ref().map_or(&empty, |view| &view.registry);
         registration.to_signed_intent(known, self.document.content(), &self.document.key)
     }
 
     /// Adds the verified `registry` to what the node knows, and returns the sum. A concurrent update may know more.
-    pub(super) fn remember_registry(&self, registry: &Registry) -> Registry {
+    pub(crate) fn remember_registry(&self, registry: &Registry) -> Registry {
         let mut state = self.registrar.verified_state();
         let view = Arc::new(registry.verified(self.document.content(), state.registry.as_deref()));
         state.registry.insert(view).registry.clone()
     }
 
-    pub(in crate::reconciler::steps) fn known_record(&self) -> Option<&ClusterRecordFile> {
+    pub(crate) fn known_record(&self) -> Option<&ClusterRecordFile> {
         self.record.as_ref()?.signed()
     }
 
     /// Replaces the known record. No merge is needed: only the check of step `secrets` calls this, its runs never overlap,
     /// and `view` was verified against the previous record.
-    pub(in crate::reconciler::steps) fn remember_record(&self, view: &VerifiedClusterRecord) {
+    pub(crate) fn remember_record(&self, view: &VerifiedClusterRecord) {
         self.registrar.verified_state().record = Some(Arc::new(view.clone()));
     }
 
@@ -152,7 +150,7 @@ impl NodeRegistrar {
     }
 
     /// Records a forgery that was `found`, and returns the one to report.
-    pub(in crate::reconciler::steps) fn track_tampering(&self, found: Option<Fault>) -> Option<Fault> {
+    pub(crate) fn track_tampering(&self, found: Option<Fault>) -> Option<Fault> {
         let mut state = self.verified_state();
         if let Some(fault) = found {
             state.tampering = Some((Instant::now(), fault));
@@ -168,10 +166,7 @@ impl NodeRegistrar {
     /// Creates a verifier from what is in memory, and takes anything that is missing there from `state_dir`.
     ///
     /// Fails with `secrets_missing` if the node has no signed document.
-    pub(in crate::reconciler::steps) async fn verifier(
-        &self,
-        dir: &OpenedShare,
-    ) -> Result<ShareVerifier, Fault> {
+    pub(crate) async fn verifier(&self, dir: &OpenedShare) -> Result<ShareVerifier, Fault> {
         let backend = self.backend(dir)?;
         let registrar = self.clone();
         let (document, mut registry, mut record) = {
@@ -215,6 +210,6 @@ impl NodeRegistrar {
     }
 }
 
-pub(in crate::reconciler::steps) fn no_document_fault() -> Fault {
+pub(crate) fn no_document_fault() -> Fault {
     Fault::new(Reason::SecretsMissing, "waiting for a signed document that lists this node")
 }

@@ -146,7 +146,7 @@ impl ForgetDeadNodeCommand<'_> {
     /// Removes the nodes. A dry run breaks off with the plan once all preconditions have been checked.
     async fn run(mut self) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
         let Forget { mut nodes, accept_data_loss, rescue, compromised } = self.request.clone();
-        let dir = self.registrar.open_dir().await.map_err(register::to_command_error)?;
+        let dir = self.registrar.directory().open().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
 
         // A revoked node counts as removed although it may still be in the meta group.

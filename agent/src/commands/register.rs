@@ -76,7 +76,7 @@ async fn register(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
-    let dir = registrar.open_dir().await.map_err(to_command_error)?;
+    let dir = registrar.directory().open().await.map_err(to_command_error)?;
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
 
@@ -111,7 +111,7 @@ async fn preview(
     settings: &Arc<AgentSettings>,
     registrar: &NodeRegistrar,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
-    let dir = registrar.find_dir().await.map_err(to_command_error)?;
+    let dir = registrar.directory().find().await.map_err(to_command_error)?;
     let empty = || (<Registry as SharedFile>::empty(), Vec::new());
     let (file, bytes) = match &dir {
         None => empty(),

@@ -25,7 +25,7 @@ use forest_shared_file::{
 
 use self::duplicate_id::DuplicateNodeIdDetector;
 use self::verified::VerifiedShareState;
-use super::BuiltInShare;
+use super::{BuiltInShare, ShareDirectory};
 use crate::config::AgentSettings;
 use crate::host::blocking::hung_fault;
 use crate::host::instance::instance_digest;
@@ -78,6 +78,11 @@ impl NodeRegistrar {
             was_in_sync: Arc::default(),
             verified: Arc::default(),
         }
+    }
+
+    /// Returns the registry's directory, for a command. The daemon takes the opened one from its observed state.
+    pub fn directory(&self) -> ShareDirectory {
+        ShareDirectory::new(self, None)
     }
 
     /// Waits up to `timeout` for the update that is in progress, and returns whether none is running any more.

@@ -247,7 +247,7 @@ mod tests {
     async fn repair_of_the_file_does_not_count_as_the_requested_change() {
         let dir = tempfile::tempdir().unwrap();
         let store = ClusterRecordStore::new(member(dir.path(), ForestLifecycleStatus::Active));
-        let share = store.registrar.open_dir().await.unwrap();
+        let share = store.registrar.directory().open().await.unwrap();
         let founder = store.registrar.settings.node.clone();
         let bootstrap = move |file: &ClusterRecordFile| file.bootstrap(&founder, "first", Timestamp::now());
         assert!(store.update(&share, bootstrap).await.unwrap());

@@ -15,6 +15,7 @@ mod built_in;
 pub mod cache;
 pub mod client;
 pub mod cluster_record;
+mod directory;
 pub mod document;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ pub use cache::RegistryCache;
 pub use client::queue_lock::lock_path as queue_lock_path;
 pub use client::{NodeRegistrar, read_fault};
 pub use cluster_record::ClusterRecordStore;
+pub use directory::{DirectoryState, ShareDirectory};
 pub use document::own_copy::{
     accepted_document, authorized_document, deliver_document, export_secrets, stored_document,
 };

@@ -36,7 +36,7 @@ impl ControlOperation {
 
         let settings = Arc::clone(&self.daemon.settings);
         let registrar = self.daemon.registrar.clone();
-        let dir = registrar.open_dir().await?;
+        let dir = registrar.directory().open().await?;
         let registry = registrar.read_verified(&dir).await?;
         let forest = settings.forest.clone();
         let node = settings.node.clone();

@@ -38,7 +38,7 @@ use crate::firewall::tools::SystemFirewallTools;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::DesiredRunSender;
 use crate::servers::engine::version::BinaryVersionCache;
-use crate::share::{ClusterRecordStore, NodeRegistrar, RegistryCache, SignedDocumentStore};
+use crate::share::{ClusterRecordStore, NodeRegistrar, RegistryCache, ShareDirectory, SignedDocumentStore};
 
 pub use address::{AddressChoice, NodeAddressSelectionStep};
 pub use binaries::BinaryDownloadStep;
@@ -121,7 +121,7 @@ pub fn build_steps(
     let node = settings.node.clone();
     let steps: OrderedSteps = vec![
         (ReconcileStepName::Address, Arc::new(address)),
-        (ReconcileStepName::Share, Arc::new(registrar.dir_step(share_socket))),
+        (ReconcileStepName::Share, Arc::new(ShareDirectory::new(&registrar, share_socket))),
         (
             ReconcileStepName::NodeInfo,
             Arc::new(NodeInfoFileReconcileStep::new(settings.node_info.clone(), forest, node)),

@@ -9,7 +9,7 @@ async fn leave_is_not_reported_as_recorded_if_one_is_already_in_progress() {
     let registrar = member(dir.path(), ForestLifecycleStatus::Active);
     let step = NodeLeaveReconcileStep::new(&registrar, None);
     let mut observed = ObservedNodeState::default();
-    observed.share.dir = Some(registrar.open_dir().await.unwrap());
+    observed.share.dir = Some(registrar.directory().open().await.unwrap());
     let founder = registrar.settings.node.clone();
     let bootstrap = move |file: &ClusterRecordFile| file.bootstrap(&founder, "first", Timestamp::now());
     step.update_cluster_record(&observed.share, bootstrap).await.unwrap();

@@ -45,7 +45,7 @@ fn addresses() -> NodeAddresses {
 async fn registration_fails_if_the_forest_is_being_torn_down_when_its_change_is_computed() {
     let dir = tempfile::tempdir().unwrap();
     let registrar = member(dir.path(), ForestLifecycleStatus::Removing);
-    let share = registrar.open_dir().await.unwrap();
+    let share = registrar.directory().open().await.unwrap();
     let mut verifier = registrar.verifier(&share).await.unwrap();
     let registration = registrar.registration(&addresses()).await.unwrap();
     let mut progress = RegistrationProgress { action: RegistryEntryAction::None, latest: Registry::empty() };

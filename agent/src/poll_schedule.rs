@@ -1,5 +1,5 @@
 //! Poll schedule: polls less often once the node has been idle for a while. Changes to child processes, the registry,
-//! the secrets and operator requests all trigger a pass directly, so polling only has to find changes that produce no
+//! the cluster record and operator requests all trigger a pass directly, so polling only has to find changes that produce no
 //! event.
 
 use std::time::{Duration, Instant};

@@ -41,18 +41,18 @@ pub(super) fn is_wanted(observed: &ObservedNodeState) -> bool {
 /// Returns the forest's account key, if [`is_wanted`].
 pub(super) fn account_key(observed: &ObservedNodeState) -> Option<&Secret> {
     let share = &observed.share;
-    let secrets = share.secrets.as_ref().filter(|secrets| secrets.has_tls_ports())?;
+    let trusted = share.trusted.as_ref().filter(|trusted| trusted.has_tls_ports())?;
     if share.removed_at.is_some() || share.admitted().is_none() {
         return None;
     }
-    secrets.document.content().acme_account_key()
+    trusted.document.content().acme_account_key()
 }
 
 impl AcmeGoal {
     /// Returns `None` unless a certificate [`is_wanted`] and the node knows its own and its peers' addresses.
     pub(super) fn of(settings: &AgentSettings, observed: &ObservedNodeState) -> Option<Self> {
         let account_key = account_key(observed)?.clone();
-        let document = observed.share.secrets.as_ref()?.document.content();
+        let document = observed.share.trusted.as_ref()?.document.content();
         let addresses = observed.network.addresses.as_ref().filter(|_| observed.share.registry.is_some())?;
 
         let mut all_addresses = vec![addresses.address];

@@ -300,7 +300,7 @@ async fn predict_engine(
 
 /// Validates a generated configuration with the nats-server `binary`, in a temporary directory.
 async fn validate_server_config(settings: &AgentSettings, binary: &Path) -> Result<(), Fault> {
-    let cached = share::cached_secrets(settings);
+    let cached = share::cached_forest_state(settings);
     let (signed, variables) = cached.map(|cached| (cached.server_config, cached.env)).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, &signed, &variables)?;
 
@@ -403,7 +403,7 @@ mod tests {
     fn dry_run_predicts_no_failure_if_an_earlier_setup_step_would_create_what_is_missing() {
         let drifted = |reason| {
             prediction(
-                ReconcileStepName::Secrets,
+                ReconcileStepName::ClusterRecord,
                 Ok(ReconcileStepSyncStatus::Drifted(Fault::new(reason, "not created yet"))),
             )
         };

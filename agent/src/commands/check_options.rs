@@ -13,7 +13,7 @@ pub(super) fn perform(
     settings: &AgentSettings,
     config: &ServerConfig,
 ) -> Result<CheckOptionsOutput, AgentCliCommandError> {
-    let variables = share::cached_secrets(settings).map(|cached| cached.env).unwrap_or_default();
+    let variables = share::cached_forest_state(settings).map(|cached| cached.env).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, config, &variables)?;
 
     let engine = configured_engine(settings);

@@ -42,7 +42,7 @@ use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
 use crate::servers::engine::EngineProperties;
-use crate::share::{ClusterRecordStore, NodeRegistrar};
+use crate::share::{ClusterRecordStore, ShareClient};
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// Interval between polls of the dead node's removal progress.
@@ -94,16 +94,16 @@ pub(super) fn perform(
     create_trusted_dir(&settings.runtime_dir)?;
     // The request of a killed morpheus keeps running. Two removals would each claim some streams and wait for the rest.
     let _lock = try_block_on(super::upgrade::acquire_upgrade_lock(settings, REMOVAL_TIMEOUT))?;
-    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
-    let cluster_records = ClusterRecordStore::new(registrar.clone());
+    let share_client = ShareClient::new(Arc::clone(settings), environment.registry_timeouts.clone());
+    let cluster_records = ClusterRecordStore::new(share_client.clone());
     let names = request.nodes.iter().map(ToString::to_string).collect();
-    let command = ForgetDeadNodeCommand { settings, registrar, cluster_records, names, request, dry_run };
+    let command = ForgetDeadNodeCommand { settings, share_client, cluster_records, names, request, dry_run };
     block_on(command.run())?
 }
 
 struct ForgetDeadNodeCommand<'a> {
     settings: &'a Arc<AgentSettings>,
-    registrar: NodeRegistrar,
+    share_client: ShareClient,
     cluster_records: ClusterRecordStore,
     /// The names of the dead nodes.
     names: Vec<String>,
@@ -146,7 +146,7 @@ impl ForgetDeadNodeCommand<'_> {
     /// Removes the nodes. A dry run breaks off with the plan once all preconditions have been checked.
     async fn run(mut self) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
         let Forget { mut nodes, accept_data_loss, rescue, compromised } = self.request.clone();
-        let dir = self.registrar.directory().open().await.map_err(register::to_command_error)?;
+        let dir = self.share_client.directory().open().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
 
         // A revoked node counts as removed although it may still be in the meta group.
@@ -385,7 +385,7 @@ impl ForgetDeadNodeCommand<'_> {
         &self,
         dir: &OpenedShare,
     ) -> Result<(Registry, SharedClusterRecord), AgentCliCommandError> {
-        let registry = self.registrar.read_verified(dir).await?;
+        let registry = self.share_client.read_verified(dir).await?;
         let file = self.cluster_records.read_current(dir).await?;
         let record = file.record().cloned().ok_or_else(|| {
             Fault::new(

@@ -16,7 +16,7 @@ use super::{AgentCliCommandError, CommandResult, EXIT_CONFIG, ProcessEnv, try_bl
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::reconciler::steps::{AddressChoice, NodeAddressSelectionStep};
-use crate::share::{self, ClusterRecordStore, NodeRegistrar, RegistryCache, SignedDocumentStore};
+use crate::share::{self, ClusterRecordStore, RegistryCache, ShareClient, SignedDocumentStore};
 
 pub(super) fn run(
     settings: &Arc<AgentSettings>,
@@ -24,11 +24,11 @@ pub(super) fn run(
     environment: &ProcessEnv,
     dry_run: bool,
 ) -> CommandResult {
-    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone());
+    let share_client = ShareClient::new(Arc::clone(settings), environment.registry_timeouts.clone());
     let change = if dry_run {
-        try_block_on(preview(settings, &registrar))?
+        try_block_on(preview(settings, &share_client))?
     } else {
-        try_block_on(register(settings, &registrar))?
+        try_block_on(register(settings, &share_client))?
     };
     let text = change.to_text(settings, dry_run);
     let output = RegisterOutput {
@@ -74,30 +74,34 @@ impl RegisterNodeOutput {
 
 async fn register(
     settings: &Arc<AgentSettings>,
-    registrar: &NodeRegistrar,
+    share_client: &ShareClient,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
-    let dir = registrar.directory().open().await.map_err(to_command_error)?;
+    let dir = share_client.directory().open().await.map_err(to_command_error)?;
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
 
-    let registry = registrar.read_verified(&dir).await.ok();
+    let registry = share_client.read_verified(&dir).await.ok();
     let AddressChoice { addresses, explanation: address_explanation } =
         NodeAddressSelectionStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
 
     create_trusted_dir(&settings.state_dir)?;
-    registrar.follow(
-        &SignedDocumentStore::new(registrar.clone()).ensure_admitted(&dir).await.map_err(to_command_error)?,
+    share_client.follow(
+        &SignedDocumentStore::new(share_client.clone())
+            .ensure_admitted(&dir)
+            .await
+            .map_err(to_command_error)?,
     );
 
     // Bootstrap the cluster record before the first entry is written, because any node that sees an entry relies on
     // that record.
-    let cluster_records = ClusterRecordStore::new(registrar.clone());
+    let cluster_records = ClusterRecordStore::new(share_client.clone());
     if !cluster_records.read_current(&dir).await.is_ok_and(|current| current.record().is_some()) {
         cluster_records.ensure_bootstrapped(&dir).await?;
     }
 
-    let registration =
-        registrar.register(&dir, &addresses, RegistryCache::new(settings).registry_with_own_entry()).await?;
+    let registration = share_client
+        .register(&dir, &addresses, RegistryCache::new(settings).registry_with_own_entry())
+        .await?;
     Ok(RegisterNodeOutput {
         action: registration.action,
         entry: registration.entry,
@@ -109,20 +113,20 @@ async fn register(
 
 async fn preview(
     settings: &Arc<AgentSettings>,
-    registrar: &NodeRegistrar,
+    share_client: &ShareClient,
 ) -> Result<RegisterNodeOutput, AgentCliCommandError> {
-    let dir = registrar.directory().find().await.map_err(to_command_error)?;
+    let dir = share_client.directory().find().await.map_err(to_command_error)?;
     let empty = || (<Registry as SharedFile>::empty(), Vec::new());
     let (file, bytes) = match &dir {
         None => empty(),
-        Some(dir) => match registrar.read(dir).await?.file {
+        Some(dir) => match share_client.read(dir).await?.file {
             Ok(parsed) => (parsed.value, parsed.bytes),
             Err(FileReadError::Missing(_)) if settings.share.is_none() => empty(),
             Err(err) => return Err(to_command_error(share::read_fault(settings, &err))),
         },
     };
 
-    let accepted = SignedDocumentStore::new(registrar.clone())
+    let accepted = SignedDocumentStore::new(share_client.clone())
         .preview(dir.as_deref())
         .await
         .map_err(to_command_error)?;
@@ -130,7 +134,7 @@ async fn preview(
     let before = &view.registry;
     let AddressChoice { addresses, explanation: address_explanation } =
         NodeAddressSelectionStep::one_shot(settings, Some(before)).resolve(Some(before))?;
-    let mut change = registrar.plan(before, &addresses).await?;
+    let mut change = share_client.plan(before, &addresses).await?;
 
     let mut diff = String::new();
     if let Some(changed) = change.registry {

@@ -228,8 +228,9 @@ async fn serve(
 
     // The steps, and the watcher that tells the reconciler when to check them.
     let step_deps = environment.step_deps(cache, &versions, ports.clone());
-    let (steps, registrar) = steps::build_steps(&settings, step_deps, &desired_tx, Some(restarts.clone()));
-    let (_registry_watcher, registry_changes) = watch_registry(&settings, registrar.built_in_share.clone())?;
+    let (steps, share_client) = steps::build_steps(&settings, step_deps, &desired_tx, Some(restarts.clone()));
+    let (_registry_watcher, registry_changes) =
+        watch_registry(&settings, share_client.built_in_share.clone())?;
 
     // The control socket, through which commands reach the daemon.
     let full_disk_overrides = Arc::new(Notify::new());
@@ -241,7 +242,7 @@ async fn serve(
         reconcile_requests: Arc::clone(&reconcile_requests),
         full_disk_overrides: Arc::clone(&full_disk_overrides),
         signal_requests: weak_signal_tx,
-        registrar: registrar.clone(),
+        share_client: share_client.clone(),
         forest_health,
         streams: restarts.streams.clone(),
         restarts,
@@ -272,7 +273,7 @@ async fn serve(
     if let Some(proxy) = proxy {
         proxy.join().await;
     }
-    if !registrar.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
+    if !share_client.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
         tracing::warn!("stopping with a registry update unfinished; the next writer will break its lease");
     }
     if let Some(fence) = fence
@@ -405,10 +406,10 @@ fn initial_observed_state(
 /// engine are hidden too.
 fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     let redactor = Redactor::default();
-    let secrets = share::cached_secrets(settings);
+    let cached = share::cached_forest_state(settings);
     // An error here is reported later, when the engine is started.
     let variables =
-        launch_options::resolve_env(settings, secrets.as_ref().map(|cached| &cached.env)).unwrap_or_default();
+        launch_options::resolve_env(settings, cached.as_ref().map(|cached| &cached.env)).unwrap_or_default();
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
     let document = share::accepted_document(settings);
     redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
@@ -420,7 +421,7 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     }
 }
 
-/// Restores what a previous run cached from the share: the registry, the cluster secrets and the marker that says that
+/// Restores what a previous run cached from the share: the registry, the cluster record and the marker that says that
 /// this node was removed.
 fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> ObservedShare {
     let mut share = ObservedShare {
@@ -430,7 +431,7 @@ fn restore_cached_share(settings: &AgentSettings, cache: &RegistryCache) -> Obse
         removed_at: cache.cached_removal_time().map(Into::into),
         ..ObservedShare::default()
     };
-    share::restore_cached_secrets(settings, &mut share);
+    share::restore_cached_state(settings, &mut share);
     share
 }
 

@@ -37,7 +37,7 @@ use crate::health::full_report;
 use crate::host::blocking::run_blocking;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{NodeStatus, ObservedNodeState};
-use crate::share::NodeRegistrar;
+use crate::share::ShareClient;
 
 pub use leave::already_left;
 
@@ -59,7 +59,7 @@ pub struct DaemonHandles {
     /// Reaches the reconciler like a signal. It is weak, because the reconciler stops once signals cannot reach it.
     pub signal_requests: mpsc::WeakUnboundedSender<StopOrReloadSignal>,
     /// The reconciler's registry client, so that the daemon's registry updates share one queue.
-    pub registrar: NodeRegistrar,
+    pub share_client: ShareClient,
     pub forest_health: Arc<dyn ForestHealthSource>,
     pub streams: StreamInventoryGatherer,
     pub restarts: PlannedRestartCoordinator,
@@ -94,7 +94,7 @@ impl ControlOperation {
             }
             ControlRequest::Leave { force } => encode(self.leave(force).await),
             ControlRequest::AwaitLeave { request_id } => encode(self.wait_for_leave(&request_id).await),
-            ControlRequest::DelayRemoval => self.daemon.registrar.removal_delay.hold().await,
+            ControlRequest::DelayRemoval => self.daemon.share_client.removal_delay.hold().await,
             ControlRequest::PrepareRestart { node, timeout } => {
                 encode(self.prepare_restart(&node, timeout).await)
             }

@@ -34,7 +34,7 @@ use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, Node
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::membership::removal_marker::RemovalMarker;
 use crate::node::{NodeStatus, ObservedNodeState};
-use crate::share::NodeRegistrar;
+use crate::share::ShareClient;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A request that waits for the socket to appear. The test status is healthy, so it returns at once.
@@ -72,7 +72,7 @@ impl TestDaemon {
             reconcile_requests: Arc::default(),
             full_disk_overrides: Arc::default(),
             signal_requests: signals.0.downgrade(),
-            registrar: NodeRegistrar::new(Arc::clone(settings), RegistryTimeouts::default()),
+            share_client: ShareClient::new(Arc::clone(settings), RegistryTimeouts::default()),
             forest_health: Arc::new(EmptyForest),
             streams: streams.clone(),
             restarts: PlannedRestartCoordinator { streams, gate },

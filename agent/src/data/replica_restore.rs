@@ -144,7 +144,7 @@ impl ReplicaCountRestorer {
 
     fn membership_for_mqtt(&self) -> Option<RestoreMembership> {
         let is_enabled =
-            self.gatherer.observed.borrow().share.secrets.as_ref()?.clients.accepts(ClientProtocol::Mqtt);
+            self.gatherer.observed.borrow().share.trusted.as_ref()?.clients.accepts(ClientProtocol::Mqtt);
         if !is_enabled {
             return None;
         }

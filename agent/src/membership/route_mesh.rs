@@ -27,7 +27,7 @@ pub struct RouteMesh {
 impl RouteMesh {
     /// Lists the servers according to `share`. `own_address` is the address that this node advertises.
     pub fn new(settings: &AgentSettings, own_address: NodeAddress, share: &ObservedShare) -> Self {
-        let has_ingress = share.secrets.as_ref().is_some_and(|secrets| !secrets.clients.users.is_empty());
+        let has_ingress = share.trusted.as_ref().is_some_and(|trusted| !trusted.clients.users.is_empty());
         let witness = share.cluster_record().and_then(|record| record.witness.as_ref());
         let peers = share.peers();
 

@@ -39,7 +39,7 @@ pub use nats_checks::EngineProbeResult;
 pub use network::{NodeAddresses, ObservedNetwork};
 pub use observed::{ObservedClusterMember, ObservedNodeState, ObservedStateUpdate, VanishedStore};
 pub use probe_result::{ClientCounts, MAX_PROBE_DURATION, NodeHealthProbeResult, ProberReport};
-pub use share::{ObservedClusterRecord, ObservedRegistry, ObservedSecrets, ObservedShare};
+pub use share::{ObservedClusterRecord, ObservedRegistry, ObservedShare, TrustedForestState};
 pub use status::{
     AgentInstanceInfo, BackgroundStatus, BinaryDigests, CheckResults, ClientProxyTarget, ClusterStatus,
     EngineStatus, HealthCheckMeasurement, HealthCheckResult, NodeStatus, PeerOutage, PeerReachabilityResult,

@@ -27,7 +27,7 @@ use crate::servers::engine::EngineProperties;
 pub struct ObservedNodeState {
     /// The node's addresses and ports.
     pub network: ObservedNetwork,
-    /// The share, the registry and the secrets.
+    /// The share, the registry and the cluster record.
     pub share: ObservedShare,
     /// The engine process.
     pub engine: ObservedEngine,
@@ -223,7 +223,7 @@ impl ObservedNodeState {
     #[must_use]
     pub fn store_sync_interval(&self, settings: &AgentSettings) -> Option<Duration> {
         self.nimsforest.runs.pid()?;
-        let signed = self.share.secrets.as_ref().map(|last_read| last_read.server_config.jetstream);
+        let signed = self.share.trusted.as_ref().map(|last_read| last_read.server_config.jetstream);
         Some(settings.engine.jetstream.or(signed.unwrap_or_default()).embedded_sync_interval())
     }
 
@@ -240,10 +240,10 @@ impl ObservedNodeState {
             ObservedStateUpdate::Tampering(fault) => self.share.tampering = fault,
             ObservedStateUpdate::ClusterRecord(record) => self.share.set_record(*record),
             ObservedStateUpdate::Document(document) => {
-                let previous = self.share.secrets.take();
+                let previous = self.share.trusted.take();
                 self.share.set_document(document);
                 // Failures with other files, variables or streams must neither delay a rollback nor be blamed on a fix.
-                if previous.zip(self.share.secrets.as_ref()).is_some_and(|(old, new)| {
+                if previous.zip(self.share.trusted.as_ref()).is_some_and(|(old, new)| {
                     old.engine_files != new.engine_files || old.env != new.env || old.suspends_nimsforest
                 }) {
                     self.nimsforest.runs.failures = 0;

@@ -1,4 +1,4 @@
-//! The observed state of the share, and the registry and secrets that were last read from it.
+//! The observed state of the share, and the registry and cluster record that were last read from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,8 +46,8 @@ pub struct ObservedShare {
     /// The last valid cluster record, read from the share or cached by a previous run.
     pub record: Option<Arc<ObservedClusterRecord>>,
     /// What follows from those two. It is `None` unless the document admits the node, and no server starts without it.
-    pub secrets: Option<Arc<ObservedSecrets>>,
-    /// Time at which an idle node last confirmed that the registry and the secrets are as it has read them.
+    pub trusted: Option<Arc<TrustedForestState>>,
+    /// Time at which an idle node last confirmed that the registry and the cluster record are as it has read them.
     pub confirmed_at: Option<Instant>,
     /// Names of the quarantined corrupt registry files next to the registry.
     pub quarantined_files: Arc<[String]>,
@@ -78,7 +78,7 @@ impl ObservedShare {
         self.drop_former_members();
         let tombstone = self.removed_at.take().filter(|time| **time != *REMOVED_BY_OPERATOR);
         self.set_removed_at(tombstone);
-        self.derive_secrets();
+        self.derive_trusted_state();
     }
 
     /// Puts a verified registry into effect.
@@ -100,7 +100,7 @@ impl ObservedShare {
     /// Puts a verified cluster record into effect.
     pub fn set_record(&mut self, record: ObservedClusterRecord) {
         self.record = Some(Arc::new(record));
-        self.derive_secrets();
+        self.derive_trusted_state();
     }
 
     /// Records the time in this node's `tombstone`. A node that an operator has removed needs none.
@@ -112,15 +112,15 @@ impl ObservedShare {
         };
     }
 
-    fn derive_secrets(&mut self) {
+    fn derive_trusted_state(&mut self) {
         let sources = self.admitted().zip(self.record.as_deref());
-        self.secrets = sources.map(|(document, record)| Arc::new(ObservedSecrets::new(document, record)));
+        self.trusted = sources.map(|(document, record)| Arc::new(TrustedForestState::new(document, record)));
     }
 
     /// Returns whether this node is admitted to the forest and knows its cluster record.
     #[must_use]
     pub fn is_bootstrapped(&self) -> bool {
-        self.secrets.is_some()
+        self.trusted.is_some()
     }
 
     /// Returns whether both the registry and the cluster record were read recently.
@@ -130,7 +130,7 @@ impl ObservedShare {
         let is_recent =
             |time: Option<Instant>| time.is_some_and(|time| self.known_current_at(time).elapsed() <= limit);
         is_recent(self.registry.as_ref().and_then(|read| read.read_at))
-            && is_recent(self.secrets.as_ref().and_then(|read| read.read_at))
+            && is_recent(self.trusted.as_ref().and_then(|read| read.read_at))
     }
 
     /// Returns the last time at which a file that was read at `read_at` was known to be unchanged.
@@ -139,10 +139,10 @@ impl ObservedShare {
         self.confirmed_at.map_or(read_at, |confirmed_at| confirmed_at.max(read_at))
     }
 
-    /// Returns the cluster's bootstrap record from the secrets that were last read.
+    /// Returns the cluster record that was last read.
     #[must_use]
     pub fn cluster_record(&self) -> Option<&SharedClusterRecord> {
-        self.secrets.as_ref()?.secrets.record()
+        self.trusted.as_ref()?.record.record()
     }
 
     /// Returns the node's key while the node is a member.
@@ -157,13 +157,13 @@ impl ObservedShare {
 
     /// Returns whether an operation on NimsForest's streams keeps it stopped.
     pub(crate) fn suspends_nimsforest(&self) -> bool {
-        self.secrets.as_ref().is_some_and(|read| read.suspends_nimsforest)
+        self.trusted.as_ref().is_some_and(|read| read.suspends_nimsforest)
     }
 
     /// Returns the operator's options for this node's servers. Blocks, but writes nothing.
     pub(crate) fn server_options(&self, settings: &AgentSettings) -> Result<NodeServerOptions, Fault> {
-        // No server of a cluster starts before the secrets have been read.
-        self.secrets.as_ref().map_or_else(
+        // No server of a cluster starts before the cluster record has been read.
+        self.trusted.as_ref().map_or_else(
             || Ok(NodeServerOptions::default()),
             |read| {
                 NodeServerOptions::resolve(settings, &read.server_config, &read.env)
@@ -174,12 +174,12 @@ impl ObservedShare {
 
     /// Returns the files with which NimsForest is to start.
     pub(crate) fn engine_files(&self) -> Arc<EngineFiles> {
-        self.secrets.as_ref().map(|read| Arc::clone(&read.engine_files)).unwrap_or_default()
+        self.trusted.as_ref().map(|read| Arc::clone(&read.engine_files)).unwrap_or_default()
     }
 
     /// Returns the progress of a server that has reached `state` with the signed document that was last read.
     pub(crate) fn server_config_progress(&self, state: ServerConfigState) -> Option<ServerConfigProgress> {
-        Some(ServerConfigProgress { counter: self.secrets.as_ref()?.version.as_ref()?.counter, state })
+        Some(ServerConfigProgress { counter: self.trusted.as_ref()?.version.as_ref()?.counter, state })
     }
 
     /// Returns the peer set from the last valid registry.
@@ -210,23 +210,22 @@ impl ObservedShare {
 
     /// Returns the names of all servers that this forest may have had, including witnesses.
     pub(crate) fn known_server_names(&self) -> BTreeSet<String> {
-        let Some(secrets) = self.secrets.as_ref().map(|last_read| &last_read.secrets) else {
+        let Some(file) = self.trusted.as_ref().map(|last_read| &last_read.record) else {
             return BTreeSet::new();
         };
-        let record = secrets.record();
+        let record = file.record();
         let nodes = self.registry.iter().flat_map(|last_read| last_read.registry.all_node_ids());
         let witness_hosts = record.iter().flat_map(|record| {
             let assignment = record.witness.as_ref().map(|assignment| assignment.node.clone());
             assignment.into_iter().chain([record.founder.clone()])
         });
         let mut names: BTreeSet<String> = nodes.chain(witness_hosts).collect();
-        let witnesses =
-            secrets.possible_witness_names(names.iter().map(String::as_str)).take(MAX_WITNESS_NAMES);
+        let witnesses = file.possible_witness_names(names.iter().map(String::as_str)).take(MAX_WITNESS_NAMES);
         names.extend(witnesses.collect::<Vec<_>>());
         names
     }
 
-    /// Returns the join slots (turns to join the cluster) from the secrets that were last read.
+    /// Returns the join slots (turns to join the cluster) from the cluster record that was last read.
     pub(crate) fn join_slots(&self) -> &[ClusterJoinSlot] {
         let record = self.cluster_record();
         record.map_or(&[], |record| &record.join_slots)
@@ -263,13 +262,13 @@ pub struct ObservedClusterRecord {
 
 /// The cluster record and the signed document, as far as this node trusts them.
 #[derive(Debug, Clone)]
-pub struct ObservedSecrets {
+pub struct TrustedForestState {
     /// The node's key.
     pub key: NodeKey,
     /// The unsealed document, which admits that key.
     pub document: Arc<TrustedDocument>,
     /// The cluster record.
-    pub secrets: ClusterRecordFile,
+    pub record: ClusterRecordFile,
     /// The version of the signed document that is in effect.
     pub version: Option<SignedDocumentVersion>,
     /// Whether that document has an unfinished operation, although no command holds the operation lock.
@@ -295,11 +294,11 @@ pub struct ObservedSecrets {
     pub server_config: ServerConfig,
     /// Describes what the node has found on the share and ignores.
     pub ignored_change: Option<Fault>,
-    /// Time at which the forest's secrets were read from the share, or `None` for the cached copy in `state_dir`.
+    /// Time at which the cluster record was read from the share, or `None` for the cached copy in `state_dir`.
     pub read_at: Option<Instant>,
 }
 
-impl ObservedSecrets {
+impl TrustedForestState {
     fn new(accepted: &AcceptedDocument, record: &ObservedClusterRecord) -> Self {
         let authorized = if accepted.is_open() { None } else { Some(accepted.content()) };
         let has_named_accounts = record.record.record().is_some_and(|record| record.has_named_accounts);
@@ -315,7 +314,7 @@ impl ObservedSecrets {
             accounts,
             key: accepted.key.clone(),
             document: Arc::clone(&accepted.document),
-            secrets: record.record.clone(),
+            record: record.record.clone(),
             version: Some(accepted.content().version()),
             has_interrupted_operation: accepted.has_interrupted_operation,
             suspends_nimsforest: authorized.is_some_and(ForestDocument::suspends_nimsforest),

@@ -566,7 +566,7 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     }
     // It is reported first, because whoever made the change could also cause the other faults in order to hide it.
     let ignored_document =
-        inputs.observed.share.secrets.as_ref().and_then(|read| read.ignored_change.as_ref());
+        inputs.observed.share.trusted.as_ref().and_then(|read| read.ignored_change.as_ref());
     if let Some(fault) = ignored_document.or(inputs.observed.share.tampering.as_ref()) {
         return HealthCheckResult::warn(fault, observed_value, at);
     }
@@ -574,7 +574,7 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     match &record.state {
         ReconcileStepState::Unknown => HealthCheckResult::starting(),
         ReconcileStepState::InSync(detail) => match failed_step_fault(inputs, ReconcileStepName::Document)
-            .or_else(|| step_fault(inputs, ReconcileStepName::Secrets))
+            .or_else(|| step_fault(inputs, ReconcileStepName::ClusterRecord))
             .or_else(|| quarantine_fault(&inputs.observed.share))
         {
             Some(fault) => HealthCheckResult::warn(&fault, observed_value, at),
@@ -607,12 +607,12 @@ fn quarantine_fault(share: &ObservedShare) -> Option<Fault> {
     Some(Fault::new(Reason::RegistryQuarantined, message))
 }
 
-/// If `fault` only reports missing secrets or firewall rules, returns the fault that explains why they are missing.
+/// If `fault` only reports a missing cluster record or firewall rules, returns the fault that explains why they are missing.
 /// Otherwise returns `fault`.
 fn underlying_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> Fault {
     let cause = match fault.reason {
         Reason::SecretsMissing => failed_step_fault(inputs, ReconcileStepName::Document)
-            .or_else(|| failed_step_fault(inputs, ReconcileStepName::Secrets)),
+            .or_else(|| failed_step_fault(inputs, ReconcileStepName::ClusterRecord)),
         Reason::FirewallDrifted => {
             failed_step_fault(inputs, ReconcileStepName::Firewall).as_ref().map(unprotected_start_fault)
         }

@@ -90,7 +90,7 @@ impl<'a> NodeEventInputs<'a> {
             peers: share.peer_ids().collect(),
             joining: share.join_slots().iter().map(|slot| slot.node.as_str()).collect(),
             leaving: share.cluster_record().and_then(|record| record.leaving.as_ref()),
-            document_counter: share.secrets.as_ref().and_then(|read| Some(read.version.as_ref()?.counter)),
+            document_counter: share.trusted.as_ref().and_then(|read| Some(read.version.as_ref()?.counter)),
             slow_consumers: inputs.probe.map(NodeHealthProbeResult::slow_consumers).unwrap_or_default(),
         }
     }

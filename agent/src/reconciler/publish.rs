@@ -161,7 +161,7 @@ impl NodeStatusPublisher {
                 has_interrupted_operation: inputs
                     .observed
                     .share
-                    .secrets
+                    .trusted
                     .as_ref()
                     .is_some_and(|read| read.has_interrupted_operation),
             },

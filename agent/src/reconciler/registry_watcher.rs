@@ -1,4 +1,4 @@
-//! Registry watcher: detects changes that another node or the CLI makes to the registry or the forest's secrets, so
+//! Registry watcher: detects changes that another node or the CLI makes to the registry or the forest's files, so
 //! that the agent reacts within a second or two instead of at the next pass.
 //!
 //! It uses notify's `PollWatcher`, because the kernel sends no notification for changes made by another client of a
@@ -76,7 +76,7 @@ pub struct RegistryWatcher {
     _stop_on_drop: Arc<thread_mpsc::SyncSender<()>>,
 }
 
-/// Receiver of notifications that the registry or the secrets files changed.
+/// Receiver of notifications that the registry or the forest's files changed.
 #[derive(Debug)]
 pub struct RegistryChangeReceiver {
     notifications: mpsc::Receiver<()>,
@@ -85,7 +85,7 @@ pub struct RegistryChangeReceiver {
 }
 
 impl RegistryChangeReceiver {
-    /// Waits for a change to the registry or the secrets files. Returns `None` if the watcher has stopped. Cancel safe.
+    /// Waits for a change to the registry or the forest's files. Returns `None` if the watcher has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<()> {
         self.notifications.recv().await
     }
@@ -239,10 +239,10 @@ fn run_watch_loop(
     }
 }
 
-/// The watched paths of the registry and the secrets files. Each is watched only while it is a regular file.
+/// The watched paths of the registry and the forest's files. Each is watched only while it is a regular file.
 struct WatchedRegistryFiles {
     files: [PathBuf; 3],
-    /// Identities (device, inode, ctime) of the registry and the secrets files at the last poll.
+    /// Identities (device, inode, ctime) of the registry and the forest's files at the last poll.
     identities: [Option<FileIdentity>; 3],
     /// Paths reported by the file watcher's initial scan. A file that is missing at that moment is not watched.
     watched_paths: Arc<Mutex<BTreeSet<PathBuf>>>,
@@ -277,7 +277,7 @@ impl WatchedRegistryFiles {
         }
     }
 
-    /// Polls the registry and the secrets files. Creation, deletion and a change of file type are detected here, because
+    /// Polls the registry and the forest's files. Creation, deletion and a change of file type are detected here, because
     /// `PollWatcher` would list a directory and cannot watch a missing path. If the directories `have_events`, it is not
     /// run, because it would report each change again after the thread has gone to sleep.
     fn poll(&mut self, have_events: bool) {

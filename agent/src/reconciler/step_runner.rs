@@ -180,7 +180,7 @@ impl ReconcileStepRunner {
         match name {
             ReconcileStepName::Share
             | ReconcileStepName::Document
-            | ReconcileStepName::Secrets
+            | ReconcileStepName::ClusterRecord
             | ReconcileStepName::Registry => Some(Ok(ReconcileStepSyncStatus::InSync(detail.clone())).into()),
             _ => None,
         }

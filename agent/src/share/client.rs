@@ -35,10 +35,9 @@ use crate::membership::leave::removal_delay::NodeRemovalDelay;
 /// Timeout for reading the registry. It includes two seconds of retries after a torn read.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One node's client for reading the registry and registering in it. Used by both the daemon and `forest-agent
-/// register`.
+/// One node's client of the share, in the daemon or in a command. Clones share its I/O workers and what it has verified.
 #[derive(Debug, Clone)]
-pub struct NodeRegistrar {
+pub struct ShareClient {
     /// Lets a command keep this node registered at the end of a leave.
     pub removal_delay: NodeRemovalDelay,
     /// It is used only if agent.yaml selects it.
@@ -62,8 +61,8 @@ pub struct RegistryRead {
     pub quarantined: Vec<String>,
 }
 
-impl NodeRegistrar {
-    /// Creates this node's registry client. All its reads share one I/O worker, so a hung share blocks only one thread.
+impl ShareClient {
+    /// Creates this node's client. All its reads share one I/O worker, so a hung share blocks only one thread.
     pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts) -> Self {
         Self {
             removal_delay: NodeRemovalDelay::default(),

@@ -24,13 +24,13 @@ use crate::membership::removal_marker::removed_fault;
 use crate::node::ObservedClusterMember;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
-use crate::share::client::NodeRegistrar;
+use crate::share::client::ShareClient;
 use crate::share::client::verified::ShareVerifier;
 
 /// One node's access to the cluster record, on the share and in the local cache.
 #[derive(Debug, Clone)]
 pub struct ClusterRecordStore {
-    pub(crate) registrar: NodeRegistrar,
+    pub(crate) share_client: ShareClient,
 }
 
 /// The result of one read of the cluster record.
@@ -42,13 +42,13 @@ pub(crate) struct ClusterRecordRead {
 }
 
 impl ClusterRecordStore {
-    pub fn new(registrar: NodeRegistrar) -> Self {
-        Self { registrar }
+    pub fn new(share_client: ShareClient) -> Self {
+        Self { share_client }
     }
 
-    /// Returns a fault if another live machine holds this node's registry entry. See [`NodeRegistrar::id_conflict`].
+    /// Returns a fault if another live machine holds this node's registry entry. See [`ShareClient::id_conflict`].
     pub async fn id_conflict(&self, observed: &ObservedClusterMember) -> Option<Fault> {
-        self.registrar.id_conflict(observed.addresses.as_ref(), &observed.share, &observed.engine).await
+        self.share_client.id_conflict(observed.addresses.as_ref(), &observed.share, &observed.engine).await
     }
 
     /// Ensures that the share has a valid cluster record, by repairing it or by bootstrapping the forest. Returns whether
@@ -102,12 +102,12 @@ impl ClusterRecordStore {
     }
 
     pub(crate) fn paths(&self) -> SharedFilePaths {
-        cluster_record::file_paths(&self.registrar.settings.forest)
+        cluster_record::file_paths(&self.share_client.settings.forest)
     }
 
     pub(crate) async fn read(&self, dir: &OpenedShare) -> Result<ClusterRecordRead, Fault> {
-        let mut verifier = self.registrar.verifier(dir).await?;
-        let timeouts = self.registrar.timeouts.clone();
+        let mut verifier = self.share_client.verifier(dir).await?;
+        let timeouts = self.share_client.timeouts.clone();
         let files = self.paths();
         let path = verifier.backend.display_path(&files.file);
         let read = move || {
@@ -119,7 +119,7 @@ impl ClusterRecordStore {
                 };
             ClusterRecordRead { view: verifier.verify_record(&file), verifier, error }
         };
-        self.registrar.run_read(&path, read).await
+        self.share_client.run_read(&path, read).await
     }
 
     /// Like [`Self::update`], for a `change` that needs the verifier or can fail. A repair also counts as written.
@@ -130,7 +130,7 @@ impl ClusterRecordStore {
         + Send
         + 'static,
     ) -> Result<bool, Fault> {
-        let mut verifier = self.registrar.verifier(dir).await?;
+        let mut verifier = self.share_client.verifier(dir).await?;
         let cached = verifier.known_record().cloned();
         let change = move |file: &ClusterRecordFile| {
             let view = verifier.verify_record(file);
@@ -145,18 +145,18 @@ impl ClusterRecordStore {
         };
 
         let options = FileUpdateOptions { files: self.paths(), create_missing: true, intent: None };
-        let outcome = self.registrar.update_file(dir, options, cached, change).await?;
+        let outcome = self.share_client.update_file(dir, options, cached, change).await?;
         Ok(matches!(outcome, FileUpdateOutcome::Committed { .. }))
     }
 
     /// Returns the forest's first record, unless anything shows that it has had one. Runs under the lease.
     fn bootstrap(&self, verifier: &mut ShareVerifier) -> Result<Option<ClusterRecordFile>, Fault> {
-        let NodeRegistrar { settings, timeouts, .. } = &self.registrar;
+        let ShareClient { settings, timeouts, .. } = &self.share_client;
         let file = match forest_shared_file::read(
             &*verifier.backend,
             &SystemClock,
             timeouts,
-            &self.registrar.files(),
+            &self.share_client.files(),
         ) {
             Ok(parsed) => parsed.value,
             // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
@@ -197,7 +197,7 @@ impl ClusterRecordStore {
     /// Returns whether this founder's engine takes accounts, and its store is no member of a cluster that uses `$G`. A
     /// standalone store does not count, because no engine starts on it.
     fn can_use_named_accounts(&self) -> Result<bool, Fault> {
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         let dir = &settings.engine.data_dir;
         Ok(EngineProperties::of(settings).reads_generated_config
             && (store::classify(dir)? != JetStreamStoreContentKind::Clustered
@@ -205,7 +205,7 @@ impl ClusterRecordStore {
     }
 
     pub(crate) fn require_founder(&self, document: &ForestDocument) -> Result<(), Fault> {
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         if document.may_bootstrap(&settings.node) || StateFileKind::BootstrapConsent.path(settings).exists() {
             return Ok(());
         }
@@ -247,8 +247,8 @@ mod tests {
     async fn repair_of_the_file_does_not_count_as_the_requested_change() {
         let dir = tempfile::tempdir().unwrap();
         let store = ClusterRecordStore::new(member(dir.path(), ForestLifecycleStatus::Active));
-        let share = store.registrar.directory().open().await.unwrap();
-        let founder = store.registrar.settings.node.clone();
+        let share = store.share_client.directory().open().await.unwrap();
+        let founder = store.share_client.settings.node.clone();
         let bootstrap = move |file: &ClusterRecordFile| file.bootstrap(&founder, "first", Timestamp::now());
         assert!(store.update(&share, bootstrap).await.unwrap());
 

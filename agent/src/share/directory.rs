@@ -14,7 +14,7 @@ use forest_shared_file::RegistryBackendErrorKind;
 use rustix::io::Errno;
 
 use super::client::READ_TIMEOUT;
-use super::{BuiltInShare, NodeRegistrar};
+use super::{BuiltInShare, ShareClient};
 use crate::host::blocking::hung_fault;
 use crate::host::opened_share::OpenedShare;
 use crate::host::share_volume::ShareVolumeChecker;
@@ -57,14 +57,14 @@ pub struct AvailableDirectory {
     pub detail: String,
     /// The response time of a share that is not local.
     pub latency: Option<Duration>,
-    /// The mount point of a local directory, if it has changed and should be [recorded](ShareVolumeChecker::record).
+    /// The mount point of a local directory, if it is known. The daemon [records](ShareVolumeChecker::record) it.
     pub mountpoint: Option<PathBuf>,
 }
 
 impl ShareDirectory {
     /// Returns the directory of the node that `client` belongs to. With `helper_socket`, the mount helper mounts the share
     /// instead of this process.
-    pub fn new(client: &NodeRegistrar, helper_socket: Option<&Path>) -> Self {
+    pub fn new(client: &ShareClient, helper_socket: Option<&Path>) -> Self {
         let settings = &client.settings;
         let io_worker = Arc::clone(&client.read_worker);
         if settings.has_built_in_share {

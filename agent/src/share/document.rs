@@ -21,7 +21,7 @@ use self::admission_queue::DocumentWithRequests;
 use self::open_forest::OpenForestChange;
 use self::trust::rejection_fault;
 use super::client::files::OfferedDocument;
-use super::{NodeRegistrar, read_fault};
+use super::{ShareClient, read_fault};
 use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::config::AgentSettings;
 use crate::host::node_key;
@@ -38,7 +38,7 @@ const RIVAL_MACHINE_TTL: Duration = Duration::from_secs(600);
 /// One node's access to its forest's signed document.
 #[derive(Debug, Clone)]
 pub struct SignedDocumentStore {
-    pub(crate) registrar: NodeRegistrar,
+    pub(crate) share_client: ShareClient,
     history: Arc<Mutex<OpenForestHistory>>,
     /// Whether the node admits itself to an open forest despite its tombstone.
     is_rejoining: bool,
@@ -65,8 +65,8 @@ pub(crate) struct DocumentComparison {
 }
 
 impl SignedDocumentStore {
-    pub fn new(registrar: NodeRegistrar) -> Self {
-        Self { registrar, history: Arc::default(), is_rejoining: false }
+    pub fn new(share_client: ShareClient) -> Self {
+        Self { share_client, history: Arc::default(), is_rejoining: false }
     }
 
     /// Returns a document that admits this node, for a command. It creates the key and joins an open forest if necessary.
@@ -74,14 +74,14 @@ impl SignedDocumentStore {
     /// # Errors
     /// Fails with `not_admitted`, `removed` or `id_conflict`, or if a file cannot be read, written or trusted.
     pub async fn ensure_admitted(&self, dir: &OpenedShare) -> Result<AcceptedDocument, Fault> {
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         let key = node_key::load_or_create(settings)?;
         let known = own_copy::newest(settings, &key, None);
-        let mut comparison = self.compare(key, known, self.registrar.read_signed(dir).await?);
+        let mut comparison = self.compare(key, known, self.share_client.read_signed(dir).await?);
         if comparison.needs_signing() {
             self.change_open_forest(dir, &comparison, Vec::new()).await?;
             comparison =
-                self.compare(comparison.key, comparison.accepted, self.registrar.read_signed(dir).await?);
+                self.compare(comparison.key, comparison.accepted, self.share_client.read_signed(dir).await?);
         }
         own_copy::store(settings, comparison.admitted(settings)?)
     }
@@ -96,11 +96,11 @@ impl SignedDocumentStore {
     /// # Errors
     /// Fails like [`Self::ensure_admitted`].
     pub async fn preview(&self, dir: Option<&OpenedShare>) -> Result<AcceptedDocument, Fault> {
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         let key = node_key::read(settings, None)?.map_or_else(node_key::generate, Ok)?;
         let known = own_copy::newest(settings, &key, None);
         let (offered, registry) = match dir {
-            Some(dir) => (self.registrar.read_signed(dir).await?, self.read_registry(dir).await?),
+            Some(dir) => (self.share_client.read_signed(dir).await?, self.read_registry(dir).await?),
             None => (Err(DocumentRejection::Missing), Registry::empty()),
         };
         let mut comparison = self.compare(key, known, offered);
@@ -123,7 +123,7 @@ impl SignedDocumentStore {
         known: Option<AcceptedDocument>,
         offered: OfferedDocument,
     ) -> DocumentComparison {
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         let file = offered.as_ref().map_err(Clone::clone);
         let (accepted, rejection) =
             match file.and_then(|file| trust::accept(settings, &key, known.as_ref(), file)) {
@@ -151,8 +151,8 @@ impl SignedDocumentStore {
 
     /// Reads the registry without verifying it, because every client of an open forest's share could sign it anyway.
     async fn read_registry(&self, dir: &OpenedShare) -> Result<Registry, Fault> {
-        let settings = &self.registrar.settings;
-        match self.registrar.read(dir).await?.file {
+        let settings = &self.share_client.settings;
+        match self.share_client.read(dir).await?.file {
             Ok(parsed) => Ok(parsed.value),
             // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
             Err(FileReadError::Missing(_)) if settings.share.is_none() => Ok(Registry::empty()),
@@ -166,7 +166,7 @@ impl SignedDocumentStore {
         comparison: &DocumentComparison,
         mut departed: Vec<NodeId>,
     ) -> Result<OpenForestChange, Fault> {
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         let tombstone = signed_tombstone(settings, registry, &settings.node);
         if let Some(removed_at) = &tombstone
             && !self.is_rejoining
@@ -207,7 +207,7 @@ impl SignedDocumentStore {
             return Ok(None);
         };
 
-        let entries = registry.entries(&self.registrar.settings.forest);
+        let entries = registry.entries(&self.share_client.settings.forest);
         let entry = entries.iter().find(|entry| entry.id == node.as_str());
         let mut is_alive = accepted.former_membership().is_some()
             && self.history().replaced_key_at.is_some_and(|at| at.elapsed() < RIVAL_MACHINE_TTL);
@@ -237,7 +237,7 @@ impl SignedDocumentStore {
     ) -> Result<(), Fault> {
         let change = self.plan_change(&self.read_registry(dir).await?, comparison, departed).await?;
         let replaces_key = change.replaced_key.is_some();
-        let settings = Arc::clone(&self.registrar.settings);
+        let settings = Arc::clone(&self.share_client.settings);
         let files = signed_document::document_paths(&settings.forest);
         let cached = change.known.as_ref().map(|known| known.file().clone().into());
         let intent = change.intent(&settings.node);
@@ -245,7 +245,7 @@ impl SignedDocumentStore {
             Ok(change.apply(&settings, &shared.file, &shared.requests)?.map(DocumentWithRequests::from))
         };
         let options = FileUpdateOptions { files, create_missing: true, intent };
-        self.registrar.update_file(dir, options, cached, apply).await?;
+        self.share_client.update_file(dir, options, cached, apply).await?;
         if replaces_key {
             self.history().replaced_key_at = Some(Instant::now());
         }
@@ -255,7 +255,7 @@ impl SignedDocumentStore {
     /// Writes the node's closed document to the share, if that still has none or an earlier one.
     /// Returns whether anything was written.
     pub(crate) async fn restore(&self, dir: &OpenedShare, accepted: AcceptedDocument) -> Result<bool, Fault> {
-        let settings = Arc::clone(&self.registrar.settings);
+        let settings = Arc::clone(&self.share_client.settings);
         let files = signed_document::document_paths(&settings.forest);
         let cached = Some(accepted.document.file().clone());
         let change = move |shared: &SignedForestDocument| {
@@ -270,7 +270,7 @@ impl SignedDocumentStore {
         };
 
         let options = FileUpdateOptions { files, create_missing: true, intent: None };
-        let outcome = self.registrar.update_file(dir, options, cached, change).await?;
+        let outcome = self.share_client.update_file(dir, options, cached, change).await?;
         Ok(matches!(outcome, FileUpdateOutcome::Committed { .. }))
     }
 }

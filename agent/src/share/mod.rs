@@ -1,7 +1,7 @@
 //! The node's access to the share: the directory that holds the registry, the signed document and the cluster record.
 //!
 //! ```text
-//!   directory ──► NodeRegistrar ──┬──► the registry, and this node's entry in it
+//!   directory ──► ShareClient ──┬──► the registry, and this node's entry in it
 //!   (a mount, a local path,       ├──► SignedDocumentStore
 //!    or the built-in share)       └──► ClusterRecordStore
 //! ```
@@ -24,12 +24,12 @@ use forest_core::cluster_record::VerifiedClusterRecord;
 use forest_jetstream::client::AccountLogins;
 
 use crate::config::AgentSettings;
-use crate::node::{ObservedClusterRecord, ObservedSecrets, ObservedShare};
+use crate::node::{ObservedClusterRecord, ObservedShare, TrustedForestState};
 
 pub use built_in::BuiltInShare;
 pub use cache::RegistryCache;
 pub use client::queue_lock::lock_path as queue_lock_path;
-pub use client::{NodeRegistrar, read_fault};
+pub use client::{ShareClient, read_fault};
 pub use cluster_record::ClusterRecordStore;
 pub use directory::{DirectoryState, ShareDirectory};
 pub use document::own_copy::{
@@ -38,7 +38,7 @@ pub use document::own_copy::{
 pub use document::{SignedDocumentStore, fetch_documents_from_peers};
 
 /// Adds the signed document and the cluster record that a previous run has cached to `share`. Blocks.
-pub fn restore_cached_secrets(settings: &AgentSettings, share: &mut ObservedShare) {
+pub fn restore_cached_state(settings: &AgentSettings, share: &mut ObservedShare) {
     if let Some(document) = stored_document(settings) {
         share.set_document(document);
     }
@@ -52,13 +52,13 @@ pub fn restore_cached_secrets(settings: &AgentSettings, share: &mut ObservedShar
 }
 
 /// Returns what was last in effect, or `None` unless the node is a member of a bootstrapped forest. Blocks.
-pub fn cached_secrets(settings: &AgentSettings) -> Option<ObservedSecrets> {
+pub fn cached_forest_state(settings: &AgentSettings) -> Option<TrustedForestState> {
     let mut share = ObservedShare::default();
-    restore_cached_secrets(settings, &mut share);
-    share.secrets.map(Arc::unwrap_or_clone)
+    restore_cached_state(settings, &mut share);
+    share.trusted.map(Arc::unwrap_or_clone)
 }
 
 /// Returns the agent's logins to the accounts of the cached document, for code that does not see the observed state. Blocks.
 pub fn account_logins(settings: &AgentSettings) -> Option<AccountLogins> {
-    Some(cached_secrets(settings)?.account_logins())
+    Some(cached_forest_state(settings)?.account_logins())
 }

@@ -151,7 +151,7 @@ fn agent_check_command_reports_on_every_startup_step_and_creates_no_files() {
             "data_dir",
             "binaries",
             "document",
-            "secrets",
+            "cluster_record",
             "registry",
             "firewall",
             "certificates",

@@ -35,9 +35,9 @@ impl ControlOperation {
         }
 
         let settings = Arc::clone(&self.daemon.settings);
-        let registrar = self.daemon.registrar.clone();
-        let dir = registrar.directory().open().await?;
-        let registry = registrar.read_verified(&dir).await?;
+        let share_client = self.daemon.share_client.clone();
+        let dir = share_client.directory().open().await?;
+        let registry = share_client.read_verified(&dir).await?;
         let forest = settings.forest.clone();
         let node = settings.node.clone();
         let output = |status| RejoinOutput {
@@ -50,8 +50,8 @@ impl ControlOperation {
             return Ok(output(if is_resumed { RejoinOutcome::Joining } else { RejoinOutcome::Member }));
         }
 
-        let document = SignedDocumentStore::new(registrar.clone()).readmit(&dir).await?;
-        registrar.follow(&document);
+        let document = SignedDocumentStore::new(share_client.clone()).readmit(&dir).await?;
+        share_client.follow(&document);
         if document.content().is_being_removed() {
             let message = format!("cannot rejoin: forest {forest} is being torn down");
             return Err(Fault::new(Reason::Removed, message).with_remedy("plant a new forest"));
@@ -64,7 +64,7 @@ impl ControlOperation {
             self.run_blocking(|settings| NodeStoreIdentityChecker::new(settings).retire_store()).await?;
         }
 
-        registrar
+        share_client
             .apply_change(&dir, move |registry, _| {
                 Some(registry.clone().with_rejoined(&forest, &node, Timestamp::now()))
             })
@@ -110,9 +110,9 @@ impl ControlOperation {
     }
 
     async fn is_removal_in_progress(&self, dir: &OpenedShare) -> Result<bool, Fault> {
-        match ClusterRecordStore::new(self.daemon.registrar.clone()).read_current(dir).await {
-            Ok(secrets) => {
-                let leaving = secrets.record().and_then(|record| record.leaving.as_ref());
+        match ClusterRecordStore::new(self.daemon.share_client.clone()).read_current(dir).await {
+            Ok(file) => {
+                let leaving = file.record().and_then(|record| record.leaving.as_ref());
                 Ok(leaving.is_some_and(|leaving| leaving.node == self.daemon.settings.node.as_str()))
             }
             Err(fault) if fault.reason == Reason::SecretsMissing => Ok(false),

@@ -121,7 +121,7 @@ impl ControlOperation {
         let change = move |registry: &Registry, _: &_| {
             Some(registry.clone().with_store_reset(&settings.forest, &settings.node, Timestamp::now()))
         };
-        self.daemon.registrar.apply_change(&share, change).await.is_ok()
+        self.daemon.share_client.apply_change(&share, change).await.is_ok()
     }
 
     async fn with_store_identity<T: Send + 'static>(

@@ -88,7 +88,7 @@ impl<'a> BackupJob<'a> {
         let share = self.scheduler.observed.borrow().share.dir.clone();
         let bucket = schedule.bucket.clone();
         let trust =
-            BackupTrust::of(self.scheduler.observed.borrow().share.secrets.as_ref()?.document.content());
+            BackupTrust::of(self.scheduler.observed.borrow().share.trusted.as_ref()?.document.content());
         let forest = self.scheduler.settings.forest.clone();
         let instance = schedule.instance.clone();
 
@@ -113,8 +113,8 @@ impl<'a> BackupJob<'a> {
 
     /// Returns whether a command has recently made progress. The one that adds the schedule may have streams yet to create.
     fn has_recent_command(&self, every: Duration) -> bool {
-        self.scheduler.observed.borrow().share.secrets.as_ref().is_some_and(|secrets| {
-            secrets.document.content().unfinished_operations().any(|record| {
+        self.scheduler.observed.borrow().share.trusted.as_ref().is_some_and(|trusted| {
+            trusted.document.content().unfinished_operations().any(|record| {
                 Timestamp::now().duration_since(record.updated_at).unsigned_abs()
                     < (every / 2).min(MAX_IDLE_POLL_INTERVAL)
             })
@@ -126,7 +126,7 @@ impl ScheduledJob for BackupJob<'_> {
     type Settings = BackupJobSettings;
 
     fn schedule(observed: &ObservedNodeState) -> Option<Schedule<BackupJobSettings>> {
-        let document = observed.share.secrets.as_ref()?.document.content();
+        let document = observed.share.trusted.as_ref()?.document.content();
         if observed.share.removed_at.is_some() || document.open_key.is_some() {
             return None;
         }

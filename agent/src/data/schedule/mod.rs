@@ -180,7 +180,7 @@ impl Scheduler {
     /// Returns the number of connected nodes with a lower name, or `None` if this node cannot run a job now.
     fn rank(&self) -> Option<usize> {
         // A backup of half-restored streams would be of no use.
-        let document = Arc::clone(&self.observed.borrow().share.secrets.as_ref()?.document);
+        let document = Arc::clone(&self.observed.borrow().share.trusted.as_ref()?.document);
         if document.content().suspends_nimsforest() || document.content().closed_ports() == ClosedPorts::All {
             return None;
         }

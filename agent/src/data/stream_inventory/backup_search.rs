@@ -40,9 +40,9 @@ impl BackupSearch {
         if self.started.is_none()
             && self.running.is_none()
             && !missing.is_empty()
-            && let Some(secrets) = &gatherer.observed.borrow().share.secrets
+            && let Some(trusted) = &gatherer.observed.borrow().share.trusted
         {
-            let document = Arc::clone(&secrets.document);
+            let document = Arc::clone(&trusted.document);
             let settings = Arc::clone(&gatherer.settings);
             self.started = Some((Instant::now(), missing.clone()));
             self.running = Some(spawn_blocking(move || {

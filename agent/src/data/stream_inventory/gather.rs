@@ -343,7 +343,7 @@ impl StreamInventoryGatherer {
     }
 
     fn with_accounts(&self, nats: NatsClient) -> NatsClient {
-        nats.with_accounts(self.observed.borrow().share.secrets.as_ref().map(|read| read.account_logins()))
+        nats.with_accounts(self.observed.borrow().share.trusted.as_ref().map(|read| read.account_logins()))
     }
 
     /// Connects to the system account. Returns `None` if no local server has a user in it.

@@ -79,7 +79,7 @@ pub enum NodeLeaveAction {
 #[derive(Debug, Clone, PartialEq, Eq, displaydoc::Display)]
 pub enum NodeLeaveWaitReason {
     /// The registry and the cluster record must be read again.
-    #[displaydoc("waiting to read the registry and the secrets before leaving")]
+    #[displaydoc("waiting to read the registry and the cluster record before leaving")]
     FreshRegistry,
     /// The named node must finish joining or leaving.
     #[displaydoc("waiting for {0} to finish joining or leaving")]

@@ -182,7 +182,7 @@ impl WebhookService {
         }
 
         let resolve = move || {
-            let secrets = share.secrets.as_ref().map(|last_read| &last_read.env);
+            let secrets = share.trusted.as_ref().map(|last_read| &last_read.env);
             let env = launch_options::resolve_env(&settings, secrets).ok()?;
             let variable = |name: &str| {
                 let (_, value) = env.iter().find(|(variable, _)| variable == name)?;

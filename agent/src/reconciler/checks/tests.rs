@@ -237,7 +237,7 @@ fn health_checks_report_the_error_of_the_failed_setup_step_they_depend_on() {
     let entry = fixture.checks()[HealthCheckName::RegistryEntry].output.clone();
     assert!(entry.starts_with("blocked by step share: failed"), "{entry}");
     fixture = HealthCheckFixture::healthy_except(&[
-        (ReconcileStepName::Secrets, Reason::SecretsLost),
+        (ReconcileStepName::ClusterRecord, Reason::SecretsLost),
         (ReconcileStepName::Registry, Reason::SecretsMissing),
         (ReconcileStepName::Firewall, Reason::NftMissing),
     ]);
@@ -306,7 +306,7 @@ fn advisory_warning_hides_no_other_problem_of_its_check() {
         (
             HealthCheckName::RegistryEntry,
             Reason::RegistryQuarantined,
-            ReconcileStepName::Secrets,
+            ReconcileStepName::ClusterRecord,
             Reason::SecretsLost,
         ),
     ] {

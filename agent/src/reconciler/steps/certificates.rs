@@ -80,9 +80,9 @@ impl CertificatesReconcileStep {
 
         let mut names =
             CertificateNames { addresses: [addresses.address.ip()].into(), hostnames: Vec::new() };
-        let secrets = observed.share.secrets.as_ref();
-        let has_users = secrets.is_some_and(|secrets| !secrets.clients.users.is_empty());
-        let has_tls_ports = secrets.is_some_and(|secrets| secrets.has_tls_ports());
+        let trusted = observed.share.trusted.as_ref();
+        let has_users = trusted.is_some_and(|trusted| !trusted.clients.users.is_empty());
+        let has_tls_ports = trusted.is_some_and(|trusted| trusted.has_tls_ports());
         if has_users || has_tls_ports {
             let sources = addresses.source_addresses.iter().take(MAX_SOURCE_ADDRESSES);
             names.addresses.extend(sources.map(|source| source.ip()));

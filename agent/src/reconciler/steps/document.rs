@@ -30,7 +30,7 @@ impl ReconcileStep for SignedDocumentStore {
     }
 
     async fn check(self, share: ObservedShare) -> ReconcileStepCheckOutcome {
-        let settings = Arc::clone(&self.registrar.settings);
+        let settings = Arc::clone(&self.share_client.settings);
         let in_memory = share.document.clone();
         // The local copy is read first. Otherwise it could be newer than the share's, which would look like a replay.
         let read_local = move || {
@@ -56,23 +56,24 @@ impl ReconcileStep for SignedDocumentStore {
             let fault = Fault::new(Reason::SecretsMissing, "the share directory is not available yet");
             return self.publish(&share, known, Err(fault));
         };
-        let comparison = match self.registrar.read_signed(dir).await {
+        let comparison = match self.share_client.read_signed(dir).await {
             Ok(offered) => self.compare(key, known, offered),
             Err(fault) => return self.publish(&share, known, Err(fault)),
         };
 
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         let mut accepted = comparison.accepted.clone();
         if let Some(accepted) = &mut accepted {
             accepted.ignored_change = comparison.ignored_change(settings);
             let is_unfinished = accepted.content().unfinished_operations().next().is_some();
-            accepted.has_interrupted_operation = is_unfinished && !self.registrar.is_forest_locked(dir).await;
+            accepted.has_interrupted_operation =
+                is_unfinished && !self.share_client.is_forest_locked(dir).await;
         }
         self.publish(&share, accepted, comparison.status(settings, &share))
     }
 
     async fn apply(self, share: ObservedShare) -> Result<String, Fault> {
-        let settings = Arc::clone(&self.registrar.settings);
+        let settings = Arc::clone(&self.share_client.settings);
         let existing_key = run_blocking(move || match node_key::read(&settings, None)? {
             None => node_key::load_or_create(&settings).map(|_| None),
             key => Ok(key),
@@ -81,14 +82,14 @@ impl ReconcileStep for SignedDocumentStore {
             return Ok("the node has a key".to_owned());
         };
 
-        let settings = Arc::clone(&self.registrar.settings);
+        let settings = Arc::clone(&self.share_client.settings);
         let in_memory = share.document.clone();
         let (known, key) =
             run_blocking(move || Ok((own_copy::newest(&settings, &key, in_memory), key))).await?;
-        let comparison = self.compare(key, known, self.registrar.read_signed(dir).await?);
+        let comparison = self.compare(key, known, self.share_client.read_signed(dir).await?);
 
         if comparison.may_sign {
-            let departed = comparison.departed_members(&self.registrar.settings, &share);
+            let departed = comparison.departed_members(&self.share_client.settings, &share);
             if comparison.needs_signing() || !departed.is_empty() {
                 self.change_open_forest(dir, &comparison, departed).await?;
             }
@@ -103,14 +104,15 @@ impl ReconcileStep for SignedDocumentStore {
 
     /// Fails if a new hand-made node would reject the share's document. The check does not read it without a key.
     async fn preflight(self, share: ObservedShare, _: bool) -> Result<(), Fault> {
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         let is_new = share.document.is_none() && settings.operator.keys.is_empty();
         if !is_new {
             return Ok(());
         }
         let Some(dir) = share.dir else { return Ok(()) };
 
-        let comparison = self.compare(node_key::generate()?, None, self.registrar.read_signed(&dir).await?);
+        let comparison =
+            self.compare(node_key::generate()?, None, self.share_client.read_signed(&dir).await?);
         comparison.ignored_change(settings).map_or(Ok(()), Err)
     }
 }
@@ -124,7 +126,7 @@ impl SignedDocumentStore {
         result: Result<ReconcileStepSyncStatus, Fault>,
     ) -> ReconcileStepCheckOutcome {
         let Some(accepted) = accepted else { return result.into() };
-        let settings = Arc::clone(&self.registrar.settings);
+        let settings = Arc::clone(&self.share_client.settings);
         let is_removed = share.removed_at.is_some() || accepted.is_removed_by_operator();
         let result = match accepted.is_open() || accepted.is_admitted() {
             true => result,

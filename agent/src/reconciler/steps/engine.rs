@@ -29,7 +29,7 @@ use crate::servers::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::servers::engine::restart_request::RestartRequestFile;
 use crate::servers::engine::store::encryption;
 use crate::servers::engine::version::BinaryVersionCache;
-use crate::share::client::NodeRegistrar;
+use crate::share::client::ShareClient;
 use crate::share::cluster_record::ClusterRecordStore;
 
 mod action;
@@ -71,19 +71,19 @@ struct EngineComparison {
 impl EngineReconcileStep {
     /// Creates the step. `restarts` protects streams and consumers during the restarts that it decides on itself.
     pub fn new(
-        registrar: &NodeRegistrar,
+        share_client: &ShareClient,
         standby_binary: Option<AuxiliaryServerBinary>,
         supervisor_tx: &DesiredRunSender,
         versions: &BinaryVersionCache,
         restarts: Option<PlannedRestartCoordinator>,
     ) -> Self {
         Self {
-            settings: Arc::clone(&registrar.settings),
+            settings: Arc::clone(&share_client.settings),
             standby_binary,
-            embedded_version: EmbeddedNatsVersionResolver::new(&registrar.settings, versions),
-            cluster_records: ClusterRecordStore::new(registrar.clone()),
+            embedded_version: EmbeddedNatsVersionResolver::new(&share_client.settings, versions),
+            cluster_records: ClusterRecordStore::new(share_client.clone()),
             supervisor_tx: supervisor_tx.clone(),
-            downgrade_guard: StoreDowngradeGuard::for_engine(&registrar.settings, versions),
+            downgrade_guard: StoreDowngradeGuard::for_engine(&share_client.settings, versions),
             versions: versions.clone(),
             restarts,
             state: Arc::default(),

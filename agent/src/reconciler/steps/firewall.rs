@@ -61,16 +61,16 @@ impl FirewallReconcileStep {
         let policy = FirewallPolicy::for_node(&self.settings, registry, network.client_port)
             .with_route_address(&self.settings, network.addresses.as_ref());
 
-        let monitoring_from = share.secrets.as_ref().map_or(&[][..], |last_read| &last_read.monitoring_from);
+        let monitoring_from = share.trusted.as_ref().map_or(&[][..], |last_read| &last_read.monitoring_from);
         let policy = policy.with_signed_monitoring_networks(&self.settings, monitoring_from);
 
-        let clients = share.secrets.as_ref().map(|last_read| &last_read.clients);
+        let clients = share.trusted.as_ref().map(|last_read| &last_read.clients);
         let policy = match clients.filter(|clients| !clients.users.is_empty()) {
             Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients),
             None => policy,
         };
 
-        let ports = share.secrets.iter().flat_map(|last_read| &last_read.firewall_ports);
+        let ports = share.trusted.iter().flat_map(|last_read| &last_read.firewall_ports);
         DesiredFirewall::Rules(Box::new(ports.fold(policy, FirewallPolicy::with_application_port)))
     }
 

@@ -50,7 +50,7 @@ use crate::servers::engine::{EngineProperties, config_files};
 use crate::servers::ingress::drain::drain_clients;
 use crate::servers::ingress::{IngressServerLaunchInputs, client_certificate_path, ingress_server_name};
 use crate::servers::reload::ServerReloader;
-use crate::share::client::NodeRegistrar;
+use crate::share::client::ShareClient;
 
 /// The reconcile step that runs the ingress server, the nats-server for external clients. It sends the desired run
 /// state to the reconciler, which forwards it to the supervisor.
@@ -58,7 +58,7 @@ use crate::share::client::NodeRegistrar;
 pub struct IngressServerReconcileStep {
     settings: Arc<AgentSettings>,
     binary: AuxiliaryServerBinary,
-    registrar: NodeRegistrar,
+    share_client: ShareClient,
     control: AuxiliaryServerControl,
     versions: BinaryVersionCache,
     state: Arc<Mutex<IngressServerReconcileState>>,
@@ -106,15 +106,22 @@ enum DesiredIngressServer {
 impl IngressServerReconcileStep {
     /// Creates the reconcile step for the ingress server. `binary` is the standby server's, or else the witness's.
     pub fn new(
-        registrar: &NodeRegistrar,
+        share_client: &ShareClient,
         binary: AuxiliaryServerBinary,
         supervisor_tx: &DesiredRunSender,
         versions: &BinaryVersionCache,
     ) -> Self {
-        let settings = Arc::clone(&registrar.settings);
+        let settings = Arc::clone(&share_client.settings);
         let control = AuxiliaryServerControl::new(ChildProcessName::Ingress, supervisor_tx.clone());
         let versions = versions.clone();
-        Self { settings, binary, registrar: registrar.clone(), control, versions, state: Arc::default() }
+        Self {
+            settings,
+            binary,
+            share_client: share_client.clone(),
+            control,
+            versions,
+            state: Arc::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, IngressServerReconcileState> {
@@ -135,7 +142,7 @@ impl IngressServerReconcileStep {
             return Ok(DesiredIngressServer::Stopped("the node is leaving the forest"));
         }
 
-        let Some(last_read) = &observed.share.secrets else {
+        let Some(last_read) = &observed.share.trusted else {
             return Ok(DesiredIngressServer::Unknown);
         };
         let mut clients = last_read.clients.clone();
@@ -158,7 +165,7 @@ impl IngressServerReconcileStep {
         if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
             return Err(fault.clone());
         }
-        let (Some(_), Some(addresses)) = (last_read.secrets.record(), observed.addresses.clone()) else {
+        let (Some(_), Some(addresses)) = (last_read.record.record(), observed.addresses.clone()) else {
             return Err(ingress_fault(
                 "cannot start the external listener: the forest is not bootstrapped yet, or the node's \
                  address is unknown",
@@ -193,7 +200,7 @@ impl IngressServerReconcileStep {
         let desired = self.desired_state(observed)?;
         let decision = match &desired {
             DesiredIngressServer::Unknown => {
-                ReconcileDecision::InSync("the forest's secrets have not been read yet".to_owned())
+                ReconcileDecision::InSync("the cluster record has not been read yet".to_owned())
             }
             DesiredIngressServer::Stopped(cause) => {
                 let is_stop_requested = self.control.is_stop_requested();
@@ -490,7 +497,7 @@ impl ReconcileStep for IngressServerReconcileStep {
 
     async fn apply(self, observed: IngressStepInputs) -> Result<String, Fault> {
         let IngressStepInputs { addresses, share, engine, .. } = &observed;
-        if let Some(fault) = self.registrar.id_conflict(addresses.as_ref(), share, engine).await {
+        if let Some(fault) = self.share_client.id_conflict(addresses.as_ref(), share, engine).await {
             self.control.request_stop(&fault.message);
             return Err(fault);
         }

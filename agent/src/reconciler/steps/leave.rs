@@ -33,7 +33,7 @@ use crate::node::{
 };
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;
-use crate::share::client::NodeRegistrar;
+use crate::share::client::ShareClient;
 use crate::share::cluster_record::{ClusterRecordStore, describe_update};
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
@@ -45,7 +45,7 @@ const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Clone)]
 pub struct NodeLeaveReconcileStep {
     settings: Arc<AgentSettings>,
-    registrar: NodeRegistrar,
+    share_client: ShareClient,
     cluster_records: ClusterRecordStore,
     request_file: LeaveRequestFile,
     client: Arc<Mutex<CachedNatsClient>>,
@@ -79,12 +79,12 @@ struct PlannedNodeLeaveAction {
 impl NodeLeaveReconcileStep {
     /// Creates the reconcile step that handles nodes leaving the forest. A step that only checks needs no `streams`.
     #[must_use]
-    pub fn new(registrar: &NodeRegistrar, streams: Option<StreamInventoryGatherer>) -> Self {
+    pub fn new(share_client: &ShareClient, streams: Option<StreamInventoryGatherer>) -> Self {
         Self {
-            settings: Arc::clone(&registrar.settings),
-            registrar: registrar.clone(),
-            cluster_records: ClusterRecordStore::new(registrar.clone()),
-            request_file: LeaveRequestFile::new(&registrar.settings),
+            settings: Arc::clone(&share_client.settings),
+            share_client: share_client.clone(),
+            cluster_records: ClusterRecordStore::new(share_client.clone()),
+            request_file: LeaveRequestFile::new(&share_client.settings),
             client: Arc::default(),
             remover: PeerRemover::default(),
             evacuator: Arc::new(Mutex::new(StreamEvacuator::new(streams))),
@@ -438,7 +438,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
             NodeLeaveAction::Begin => self.begin(&observed.share).await,
             NodeLeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
             NodeLeaveAction::RecordStopped => {
-                self.registrar.removal_delay.wait().await;
+                self.share_client.removal_delay.wait().await;
                 let was_written = self.advance_to(NodeLeaveStage::Stopped, &observed.share).await?;
                 Ok(describe_update(was_written, "recorded that this node's engine has stopped"))
             }
@@ -449,7 +449,7 @@ impl ReconcileStep for NodeLeaveReconcileStep {
                     let key = StatementKey::Node(&accepted.key);
                     registry::remove_node(registry, accepted.content(), key, &id, Timestamp::now())
                 };
-                self.registrar.apply_change(share_dir(&observed.share)?, remove_entry).await?;
+                self.share_client.apply_change(share_dir(&observed.share)?, remove_entry).await?;
                 Ok(format!("removed {departed} from the registry"))
             }
             NodeLeaveAction::ClearLeave(departed) => {

@@ -11,6 +11,7 @@
 mod address;
 mod binaries;
 mod certificates;
+mod cluster_record;
 mod data_dir;
 mod document;
 mod engine;
@@ -19,7 +20,6 @@ mod ingress;
 mod leave;
 mod node_info;
 mod registry;
-mod secrets;
 mod share;
 mod step;
 mod tls_ports;
@@ -38,7 +38,7 @@ use crate::firewall::tools::SystemFirewallTools;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::DesiredRunSender;
 use crate::servers::engine::version::BinaryVersionCache;
-use crate::share::{ClusterRecordStore, NodeRegistrar, RegistryCache, ShareDirectory, SignedDocumentStore};
+use crate::share::{ClusterRecordStore, RegistryCache, ShareClient, ShareDirectory, SignedDocumentStore};
 
 pub use address::{AddressChoice, NodeAddressSelectionStep};
 pub use binaries::BinaryDownloadStep;
@@ -82,14 +82,14 @@ pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: ReconcileStepDeps
     build_steps(settings, deps, &closed_tx, None).0
 }
 
-/// Builds all reconcile steps, in order, and also returns the registry client that they share. The steps send the
+/// Builds all reconcile steps, in order, and also returns their client of the share. The steps send the
 /// desired state of child processes to `supervisor_tx`. Only the daemon has `restarts`.
 pub fn build_steps(
     settings: &Arc<AgentSettings>,
     deps: ReconcileStepDeps<'_>,
     supervisor_tx: &DesiredRunSender,
     restarts: Option<PlannedRestartCoordinator>,
-) -> (OrderedSteps, NodeRegistrar) {
+) -> (OrderedSteps, ShareClient) {
     let ReconcileStepDeps { timeouts, registry_cache, search_path, versions, share_socket, ports } = deps;
     let cached = registry_cache.registry();
     let binaries = BinaryDownloadStep::new(settings);
@@ -101,19 +101,19 @@ pub fn build_steps(
     };
 
     let streams = restarts.as_ref().map(|restarts| restarts.streams.clone());
-    let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts);
+    let share_client = ShareClient::new(Arc::clone(settings), timeouts);
     let auxiliary_binary = AuxiliaryServerBinary::new(settings, settings.auxiliary_binary());
     let standby_binary = settings.standby_binary().map(|binary| AuxiliaryServerBinary::new(settings, binary));
     let witness = QuorumWitnessReconcileStep::new(
-        &registrar,
+        &share_client,
         auxiliary_binary.clone(),
         supervisor_tx,
         versions,
         streams.clone(),
     );
-    let engine = EngineReconcileStep::new(&registrar, standby_binary, supervisor_tx, versions, restarts);
-    let ingress = IngressServerReconcileStep::new(&registrar, auxiliary_binary, supervisor_tx, versions);
-    let leave = NodeLeaveReconcileStep::new(&registrar, streams);
+    let engine = EngineReconcileStep::new(&share_client, standby_binary, supervisor_tx, versions, restarts);
+    let ingress = IngressServerReconcileStep::new(&share_client, auxiliary_binary, supervisor_tx, versions);
+    let leave = NodeLeaveReconcileStep::new(&share_client, streams);
     let firewall =
         FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
 
@@ -121,18 +121,21 @@ pub fn build_steps(
     let node = settings.node.clone();
     let steps: OrderedSteps = vec![
         (ReconcileStepName::Address, Arc::new(address)),
-        (ReconcileStepName::Share, Arc::new(ShareDirectory::new(&registrar, share_socket))),
+        (ReconcileStepName::Share, Arc::new(ShareDirectory::new(&share_client, share_socket))),
         (
             ReconcileStepName::NodeInfo,
             Arc::new(NodeInfoFileReconcileStep::new(settings.node_info.clone(), forest, node)),
         ),
         (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
         (ReconcileStepName::Binaries, Arc::new(binaries)),
-        (ReconcileStepName::Document, Arc::new(SignedDocumentStore::new(registrar.clone()))),
-        (ReconcileStepName::Secrets, Arc::new(ClusterRecordStore::new(registrar.clone()))),
+        (ReconcileStepName::Document, Arc::new(SignedDocumentStore::new(share_client.clone()))),
+        (ReconcileStepName::ClusterRecord, Arc::new(ClusterRecordStore::new(share_client.clone()))),
         (
             ReconcileStepName::Registry,
-            Arc::new(RegistryEntryReconcileStep { registrar: registrar.clone(), cache: registry_cache }),
+            Arc::new(RegistryEntryReconcileStep {
+                share_client: share_client.clone(),
+                cache: registry_cache,
+            }),
         ),
         (ReconcileStepName::Firewall, Arc::new(firewall)),
         (
@@ -148,5 +151,5 @@ pub fn build_steps(
             Arc::new(tls_ports::TlsPortsReconcileStep::new(Arc::clone(settings), ports)),
         ),
     ];
-    (steps, registrar)
+    (steps, share_client)
 }

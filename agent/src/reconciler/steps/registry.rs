@@ -17,12 +17,12 @@ use crate::node::{NodeAddresses, ObservedNodeState, ObservedRegistry, ObservedSh
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::share::client::RegistryRead;
 use crate::share::client::verified::{ShareVerifier, no_document_fault};
-use crate::share::{NodeRegistrar, RegistryCache, read_fault};
+use crate::share::{RegistryCache, ShareClient, read_fault};
 
 /// The reconcile step that keeps this node's registry entry up to date.
 #[derive(Clone)]
 pub struct RegistryEntryReconcileStep {
-    pub registrar: NodeRegistrar,
+    pub share_client: ShareClient,
     pub cache: RegistryCache,
 }
 
@@ -43,7 +43,7 @@ impl RegistryEntryReconcileStep {
             view.registry = verifier.remember_registry(&view.registry);
             (view, verifier)
         };
-        self.registrar.run_read(&self.registrar.files().file, work).await
+        self.share_client.run_read(&self.share_client.files().file, work).await
     }
 
     /// Decides whether a node that has not been removed must write to the registry.
@@ -58,12 +58,13 @@ impl RegistryEntryReconcileStep {
             return Err(no_document_fault());
         }
 
-        let settings = &self.registrar.settings;
+        let settings = &self.share_client.settings;
         let status = if view.needs_repair() && share.is_bootstrapped() {
             ReconcileStepSyncStatus::Drifted(repair_fault(settings, view))
         } else {
             let identity = verifier.document.key.public_key().identity();
-            check_entry(&self.registrar, &view.registry, addresses, identity, share.is_bootstrapped()).await?
+            check_entry(&self.share_client, &view.registry, addresses, identity, share.is_bootstrapped())
+                .await?
         };
         if matches!(status, ReconcileStepSyncStatus::Drifted(_)) {
             verifier.require_writable()?;
@@ -89,7 +90,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
     }
 
     async fn check(self, (share, addresses): Self::Inputs) -> ReconcileStepCheckOutcome {
-        let registrar = &self.registrar;
+        let share_client = &self.share_client;
         let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
             return Err(Fault::new(
                 Reason::EntryMissing,
@@ -101,12 +102,12 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         // The verifier is created before the read. Otherwise a concurrent change would make the file look like a replay.
         let verifier = match &share.document {
             Some(document) => {
-                registrar.follow(document);
-                registrar.verifier(dir).await
+                share_client.follow(document);
+                share_client.verifier(dir).await
             }
             None => Err(no_document_fault()),
         };
-        let RegistryRead { file, quarantined } = match registrar.read(dir).await {
+        let RegistryRead { file, quarantined } = match share_client.read(dir).await {
             Ok(read_result) => read_result,
             Err(fault) => return Err(fault).into(),
         };
@@ -114,7 +115,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         let file = match file {
             Ok(file) => file.value,
             Err(err) => {
-                let result = check_from_read_error(&registrar.settings, &err, share.is_bootstrapped());
+                let result = check_from_read_error(&share_client.settings, &err, share.is_bootstrapped());
                 return ReconcileStepCheckOutcome::new(result, updates);
             }
         };
@@ -129,7 +130,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             Err(fault) => return ReconcileStepCheckOutcome::new(Err(fault), updates),
         };
 
-        let settings = &registrar.settings;
+        let settings = &share_client.settings;
         self.cache.update(view.registry.clone());
         let tombstone = own_signed_tombstone(settings, &view.registry);
         let removed_at = self.cache.removal_time(tombstone.clone()).await;
@@ -137,7 +138,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         updates.extend([
             ObservedStateUpdate::Registry(Arc::new(observed)),
             ObservedStateUpdate::Removed(removed_at.clone()),
-            ObservedStateUpdate::Tampering(registrar.track_tampering(tampering_fault(settings, &view))),
+            ObservedStateUpdate::Tampering(share_client.track_tampering(tampering_fault(settings, &view))),
         ]);
 
         let result = match removed_at {
@@ -151,7 +152,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
     }
 
     async fn apply(self, (share, addresses): Self::Inputs) -> Result<String, Fault> {
-        let registrar = self.registrar;
+        let share_client = self.share_client;
         let cached = self.cache.registry_with_own_entry();
         let (Some(dir), Some(addresses)) = (&share.dir, addresses) else {
             return Err(Fault::new(
@@ -160,12 +161,12 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             ));
         };
         if !share.is_bootstrapped() {
-            return registrar.repair(dir).await;
+            return share_client.repair(dir).await;
         }
 
-        let registered = match registrar.register(dir, &addresses, cached).await {
+        let registered = match share_client.register(dir, &addresses, cached).await {
             Err(fault) if fault.reason == Reason::IdConflict => {
-                registrar.report_clone(dir, &addresses).await?;
+                share_client.report_clone(dir, &addresses).await?;
                 return Err(fault);
             }
             registered => registered?,
@@ -174,7 +175,7 @@ impl ReconcileStep for RegistryEntryReconcileStep {
         let repair_note = registered.repair.map(|repair| format!("; {repair}")).unwrap_or_default();
         Ok(format!(
             "updated this node's entry in {} (action: {}){repair_note}",
-            registrar.settings.registry.display(),
+            share_client.settings.registry.display(),
             registered.action.as_str()
         ))
     }
@@ -211,14 +212,14 @@ fn repair_fault(settings: &AgentSettings, view: &VerifiedRegistry) -> Fault {
 
 /// Checks this node's entry in `registry`, which its key `identity` must have signed.
 async fn check_entry(
-    registrar: &NodeRegistrar,
+    share_client: &ShareClient,
     registry: &Registry,
     addresses: &NodeAddresses,
     identity: &str,
     is_bootstrapped: bool,
 ) -> Result<ReconcileStepSyncStatus, Fault> {
-    let settings = &registrar.settings;
-    let step_check = match registrar.plan(registry, addresses).await {
+    let settings = &share_client.settings;
+    let step_check = match share_client.plan(registry, addresses).await {
         // Bootstrap first, because other nodes that see an entry assume that the cluster record exists.
         Ok(change) if change.action == RegistryEntryAction::Add && !is_bootstrapped => {
             let message = "waiting for the cluster record before registering this node";
@@ -232,11 +233,11 @@ async fn check_entry(
             {
                 change.action = RegistryEntryAction::Update;
             }
-            registrar.was_in_sync.fetch_or(change.action == RegistryEntryAction::None, Ordering::Relaxed);
+            share_client.was_in_sync.fetch_or(change.action == RegistryEntryAction::None, Ordering::Relaxed);
             check_from_change(settings, registry, &change)
         }
         Err(fault) if fault.reason == Reason::IdConflict => {
-            let registration = registrar.registration(addresses).await?;
+            let registration = share_client.registration(addresses).await?;
             if registry::record_clone_address(registry, &registration).is_none() {
                 return Err(fault);
             }

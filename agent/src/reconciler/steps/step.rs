@@ -27,7 +27,7 @@ pub fn dependencies_of(step: ReconcileStepName) -> &'static [ReconcileStepName] 
         | Step::Certificates
         | Step::TlsPorts
         | Step::Leave => &[],
-        Step::Secrets => &[Step::Share],
+        Step::ClusterRecord => &[Step::Share],
         Step::Registry => &[Step::Address, Step::Share],
         Step::Witness | Step::Ingress => &[Step::Address],
         Step::Engine => &[Step::Address, Step::NodeInfo, Step::DataDir, Step::Binaries],

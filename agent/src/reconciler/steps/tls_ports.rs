@@ -19,7 +19,9 @@ use tokio::net::TcpSocket;
 use crate::application_ports::{ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
 use crate::host::blocking::run_blocking;
-use crate::node::{ObservedNetwork, ObservedNodeState, ObservedSecrets, ObservedShare, ObservedStateUpdate};
+use crate::node::{
+    ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate, TrustedForestState,
+};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::{EngineProperties, launch_options};
 use crate::tls_proxy::{TlsProxy, TlsProxyConfig};
@@ -70,14 +72,14 @@ impl TlsPortsReconcileStep {
 
     async fn desired_state(&self, observed: &TlsPortsStepInputs) -> Result<DesiredTlsPorts, Fault> {
         let mut desired = DesiredTlsPorts::default();
-        let Some(secrets) = &observed.share.secrets else { return Ok(desired) };
-        if observed.share.removed_at.is_some() || !secrets.has_tls_ports() {
+        let Some(trusted) = &observed.share.trusted else { return Ok(desired) };
+        if observed.share.removed_at.is_some() || !trusted.has_tls_ports() {
             return Ok(desired);
         }
 
-        let chain_and_key = client_certificate(secrets, &observed.network)?;
+        let chain_and_key = client_certificate(trusted, &observed.network)?;
         let reserved = ReservedPorts::read(&self.settings, observed).await?;
-        for (name, entry) in &secrets.ports {
+        for (name, entry) in &trusted.ports {
             let Some(tls_port) = entry.tls_port else { continue };
             let checked =
                 reserved.check(name, entry).and_then(|()| self.check_can_listen(name, tls_port, observed));
@@ -91,7 +93,7 @@ impl TlsPortsReconcileStep {
             desired.configs.insert(tls_port, TlsProxyConfig { target_port: entry.port, chain_and_key });
         }
 
-        desired.digest = secrets.document.content().tls_ports_digest();
+        desired.digest = trusted.document.content().tls_ports_digest();
         Ok(desired)
     }
 
@@ -206,9 +208,9 @@ impl ReservedPorts {
         }
 
         let settings = Arc::clone(settings);
-        let secrets = observed.share.secrets.clone();
+        let trusted = observed.share.trusted.clone();
         let resolve_env = move || {
-            let signed = secrets.as_ref().map(|secrets| &secrets.env);
+            let signed = trusted.as_ref().map(|trusted| &trusted.env);
             // NimsForest does not start with variables that cannot be resolved, and the engine step reports them.
             Ok(launch_options::resolve_env(&settings, signed).unwrap_or_default())
         };
@@ -240,8 +242,8 @@ impl ReservedPorts {
 }
 
 /// Returns the chain and the key of the supplied certificate, or else of the node's own.
-fn client_certificate(secrets: &ObservedSecrets, network: &ObservedNetwork) -> Result<Arc<Secret>, Fault> {
-    if let Some(supplied) = &secrets.clients.certificate {
+fn client_certificate(trusted: &TrustedForestState, network: &ObservedNetwork) -> Result<Arc<Secret>, Fault> {
+    if let Some(supplied) = &trusted.clients.certificate {
         return Ok(Arc::new(supplied.chain_and_key()));
     }
     let own = network.chain_and_key.clone();

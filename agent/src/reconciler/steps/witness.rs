@@ -42,7 +42,7 @@ use crate::servers::engine::server_options::LoadedServerOptionsFile;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::reload::ServerReloader;
 use crate::servers::witness;
-use crate::share::client::NodeRegistrar;
+use crate::share::client::ShareClient;
 use crate::share::cluster_record::{ClusterRecordStore, describe_update};
 
 mod decide;
@@ -77,14 +77,14 @@ impl QuorumWitnessReconcileStep {
     /// Creates the reconcile step that manages the witness server. `binary` is the witness's binary.
     #[must_use]
     pub fn new(
-        registrar: &NodeRegistrar,
+        share_client: &ShareClient,
         binary: AuxiliaryServerBinary,
         supervisor_tx: &DesiredRunSender,
         versions: &BinaryVersionCache,
         streams: Option<StreamInventoryGatherer>,
     ) -> Self {
-        let settings = Arc::clone(&registrar.settings);
-        let cluster_records = ClusterRecordStore::new(registrar.clone());
+        let settings = Arc::clone(&share_client.settings);
+        let cluster_records = ClusterRecordStore::new(share_client.clone());
         let client = Arc::default();
         let remover = PeerRemover::default();
         let admin_server =
@@ -170,7 +170,7 @@ impl QuorumWitnessReconcileStep {
         let (Some(key), Some(address)) = (observed.share.node_key(), observed.address()) else {
             return Err(Fault::new(
                 Reason::SecretsMissing,
-                "the forest's secrets or the node's address are no longer available",
+                "the cluster record or the node's address is no longer available",
             ));
         };
         let settings = &*self.settings;

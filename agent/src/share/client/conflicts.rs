@@ -11,7 +11,7 @@ use forest_core::registry::{self, NodeLivenessResults, RegistryNodeEntry};
 use forest_host::instance_id;
 use futures::StreamExt;
 
-use super::NodeRegistrar;
+use super::ShareClient;
 use super::duplicate_id::DuplicateNodeIdDetector;
 use crate::agent_client;
 use crate::host::opened_share::OpenedShare;
@@ -20,7 +20,7 @@ use crate::node::{NodeAddresses, ObservedEngine, ObservedShare};
 /// Maximum number of concurrent liveness probes of nodes with conflicting registry entries.
 const MAX_CONCURRENT_PROBES: usize = 16;
 
-impl NodeRegistrar {
+impl ShareClient {
     pub(crate) fn duplicate_detector(&self) -> std::sync::MutexGuard<'_, DuplicateNodeIdDetector> {
         self.duplicate_detector.lock().unwrap_or_else(PoisonError::into_inner)
     }

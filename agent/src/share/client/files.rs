@@ -13,13 +13,13 @@ use forest_shared_file::{
 use crate::host::blocking::hung_fault;
 use crate::host::opened_share::OpenedShare;
 use crate::node::AcceptedDocument;
-use crate::share::client::{NodeRegistrar, read_fault};
+use crate::share::client::{ShareClient, read_fault};
 use crate::share::document::trust;
 
 /// The unverified document on the share, or the reason why there is none.
 pub(crate) type OfferedDocument = Result<SignedForestDocument, DocumentRejection>;
 
-impl NodeRegistrar {
+impl ShareClient {
     /// Applies `change` to a file under the registry lease, and repairs it from `cached`. If `options` allow the
     /// creation of a missing file, the `secrets` directory is created first.
     ///

@@ -18,7 +18,7 @@ use forest_shared_file::{
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::NodeRegistrar;
+use super::ShareClient;
 use super::verified::ShareVerifier;
 use crate::config::AgentSettings;
 use crate::host::blocking::{hung_fault, run_blocking};
@@ -55,7 +55,7 @@ enum RegistrationAttempt {
     NeedsProbe(Vec<RegistryNodeEntry>),
 }
 
-impl NodeRegistrar {
+impl ShareClient {
     /// Returns the change that registering would make to `registry`, after probing any conflicting entries.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use forest_core::registry::{NodeRegistration, Registry, VerifiedRegistry};
 use forest_shared_file::{RegistryBackend, SharedFile as _};
 use jiff::Timestamp;
 
-use super::{NodeRegistrar, read_fault};
+use super::{ShareClient, read_fault};
 use crate::host::blocking::run_blocking;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::join_marker::JoinMarkerFile;
@@ -35,7 +35,7 @@ pub(crate) struct VerifiedShareState {
 /// Verifies files against what the node knew when the verifier was created. Create it before reading them, because a
 /// file would otherwise look like a replay if it has changed in between. Its methods block on the share.
 pub(crate) struct ShareVerifier {
-    registrar: NodeRegistrar,
+    share_client: ShareClient,
     pub(crate) backend: Box<dyn RegistryBackend>,
     pub(crate) document: AcceptedDocument,
     registry: Option<Arc<VerifiedRegistry>>,
@@ -66,7 +66,7 @@ impl ShareVerifier {
             }
         }
 
-        let own_id = || Some(JoinMarkerFile::new(&self.registrar.settings).read()?.bootstrap_id);
+        let own_id = || Some(JoinMarkerFile::new(&self.share_client.settings).read()?.bootstrap_id);
         view.with_own_bootstrap_id(self.document.content(), own_id)
     }
 
@@ -113,7 +113,7 @@ impl ShareVerifier {
 
     /// Adds the verified `registry` to what the node knows, and returns the sum. A concurrent update may know more.
     pub(crate) fn remember_registry(&self, registry: &Registry) -> Registry {
-        let mut state = self.registrar.verified_state();
+        let mut state = self.share_client.verified_state();
         let view = Arc::new(registry.verified(self.document.content(), state.registry.as_deref()));
         state.registry.insert(view).registry.clone()
     }
@@ -122,16 +122,16 @@ impl ShareVerifier {
         self.record.as_ref()?.signed()
     }
 
-    /// Replaces the known record. No merge is needed: only the check of step `secrets` calls this, its runs never overlap,
+    /// Replaces the known record. No merge is needed: only the check of step `cluster_record` calls this, its runs never overlap,
     /// and `view` was verified against the previous record.
     pub(crate) fn remember_record(&self, view: &VerifiedClusterRecord) {
-        self.registrar.verified_state().record = Some(Arc::new(view.clone()));
+        self.share_client.verified_state().record = Some(Arc::new(view.clone()));
     }
 
     /// Reads the signed document again, and returns whether it has changed. A node is admitted before it signs anything,
     /// so a document that is read after a file knows every honest signer.
     fn refresh_document(&mut self) -> bool {
-        let Some(newer) = self.registrar.newer_document(&*self.backend, &self.document) else {
+        let Some(newer) = self.share_client.newer_document(&*self.backend, &self.document) else {
             return false;
         };
         self.document = newer;
@@ -139,7 +139,7 @@ impl ShareVerifier {
     }
 }
 
-impl NodeRegistrar {
+impl ShareClient {
     fn verified_state(&self) -> MutexGuard<'_, VerifiedShareState> {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -168,7 +168,7 @@ impl NodeRegistrar {
     /// Fails with `secrets_missing` if the node has no signed document.
     pub(crate) async fn verifier(&self, dir: &OpenedShare) -> Result<ShareVerifier, Fault> {
         let backend = self.backend(dir)?;
-        let registrar = self.clone();
+        let share_client = self.clone();
         let (document, mut registry, mut record) = {
             let state = self.verified_state();
             (state.document.clone(), state.registry.clone(), state.record.clone())
@@ -176,11 +176,11 @@ impl NodeRegistrar {
 
         // A running daemon has everything in memory, and need not wait for the disk thread.
         if let (Some(document), Some(_), Some(_)) = (document.clone(), &registry, &record) {
-            return Ok(ShareVerifier { registrar, backend, document, registry, record });
+            return Ok(ShareVerifier { share_client, backend, document, registry, record });
         }
 
         run_blocking(move || {
-            let settings = &registrar.settings;
+            let settings = &share_client.settings;
             let document = document.or_else(|| stored_document(settings)).ok_or_else(no_document_fault)?;
             let content = document.content();
 
@@ -194,7 +194,7 @@ impl NodeRegistrar {
             {
                 record = VerifiedClusterRecord::from_own_copy(&cached, content).map(Arc::new);
             }
-            Ok(ShareVerifier { registrar, backend, document, registry, record })
+            Ok(ShareVerifier { share_client, backend, document, registry, record })
         })
         .await
     }

@@ -61,7 +61,7 @@ impl SimulatedNode {
     }
 
     fn store(&self) -> SignedDocumentStore {
-        SignedDocumentStore::new(NodeRegistrar::new(
+        SignedDocumentStore::new(ShareClient::new(
             Arc::new(self.settings.clone()),
             RegistryTimeouts::default(),
         ))

@@ -34,7 +34,7 @@ fn root_of(report: &HealthReport, name: HealthCheckName) -> HealthCheckName {
         EngineProcess if fails(name) && is_normal_at_startup(checks[name].known_reason()) => {
             let awaited = match report.step {
                 AgentStep::Reconciling(ReconcileStepName::Share) => Some(ShareMounted),
-                AgentStep::Reconciling(ReconcileStepName::Registry | ReconcileStepName::Secrets) => {
+                AgentStep::Reconciling(ReconcileStepName::Registry | ReconcileStepName::ClusterRecord) => {
                     Some(RegistryEntry)
                 }
                 AgentStep::Reconciling(ReconcileStepName::Firewall) => Some(FirewallRules),

@@ -51,8 +51,8 @@ pub enum ReconcileStepName {
     Binaries,
     /// The node has a key, and follows a signed document that admits it.
     Document,
-    /// The forest is bootstrapped and its secrets exist.
-    Secrets,
+    /// The forest is bootstrapped, and the share has its cluster record.
+    ClusterRecord,
     /// This node's registry entry is up to date.
     Registry,
     /// The node's firewall allows exactly the intended sources.

@@ -268,10 +268,10 @@ fn untrusted_webdav_tls_certificate_is_refused_before_the_password_is_sent() {
     assert!(CliError::from(err).next_step().unwrap().contains("SSL_CERT_FILE"));
 }
 
-/// A forest's secrets are a document like the registry, stored in a subdirectory.
+/// A forest's cluster record is a document like the registry, stored in a subdirectory.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn cluster_secrets_file_is_written_over_webdav_with_the_registry_update_protocol() {
+fn cluster_record_is_written_over_webdav_with_the_registry_update_protocol() {
     let (apache, backend) = start();
     backend.mkdir(RECORD_DIR).unwrap();
     let forest = "grove".parse().unwrap();

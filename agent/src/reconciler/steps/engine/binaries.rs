@@ -86,7 +86,7 @@ mod tests {
     use crate::node::{ObservedChildProcess, ProbedClusterState};
     use crate::reconciler::steps::AuxiliaryServerBinary;
     use crate::servers::engine::version::BinaryVersionCache;
-    use crate::share::NodeRegistrar;
+    use crate::share::ShareClient;
 
     /// In this test the embedded NATS server version cannot be read from the NimsForest binary, and no previous agent
     /// run has recorded it.
@@ -109,10 +109,10 @@ mod tests {
             &settings,
             BinaryPathAndDownloadSource { path: temp_path("server"), download: None },
         );
-        let registrar = NodeRegistrar::new(Arc::clone(&settings), Default::default());
+        let share_client = ShareClient::new(Arc::clone(&settings), Default::default());
         let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
         let versions = BinaryVersionCache::default();
-        let step = EngineReconcileStep::new(&registrar, Some(server), &supervisor_tx, &versions, None);
+        let step = EngineReconcileStep::new(&share_client, Some(server), &supervisor_tx, &versions, None);
         let observed_with = |responding_pid, version| {
             let mut observed = ObservedClusterMember::default();
             observed.engine.process = ObservedChildProcess::RUNNING;

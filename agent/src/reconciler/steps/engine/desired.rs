@@ -127,7 +127,7 @@ pub(super) fn desired_engine(
 
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
     let with_launch_options = |mut spec: ServerLaunchSpec| -> Result<ServerLaunchSpec, Fault> {
-        let secrets = observed.share.secrets.as_ref().map(|last_read| &last_read.env);
+        let secrets = observed.share.trusted.as_ref().map(|last_read| &last_read.env);
         let files = observed.share.engine_files();
         spec.command = launch_options::apply_launch_options(spec.command, settings, secrets, &files)?;
         Ok(spec)

@@ -54,7 +54,7 @@ pub(super) fn is_in_config_file(settings: &AgentSettings, port: u16) -> bool {
 
 /// Returns the listeners of the signed document that [`omit_blocked`] has removed from `clients`.
 pub(super) fn omitted(share: &ObservedShare, clients: &ExternalClientSettings) -> Vec<(ClientProtocol, u16)> {
-    let signed = share.secrets.iter().flat_map(|last_read| last_read.clients.listeners.clone());
+    let signed = share.trusted.iter().flat_map(|last_read| last_read.clients.listeners.clone());
     signed.filter(|(protocol, _)| !clients.accepts(*protocol)).collect()
 }
 

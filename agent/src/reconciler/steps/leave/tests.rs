@@ -6,11 +6,11 @@ use crate::share::client::registration::tests::member;
 #[tokio::test]
 async fn leave_is_not_reported_as_recorded_if_one_is_already_in_progress() {
     let dir = tempfile::tempdir().unwrap();
-    let registrar = member(dir.path(), ForestLifecycleStatus::Active);
-    let step = NodeLeaveReconcileStep::new(&registrar, None);
+    let share_client = member(dir.path(), ForestLifecycleStatus::Active);
+    let step = NodeLeaveReconcileStep::new(&share_client, None);
     let mut observed = ObservedNodeState::default();
-    observed.share.dir = Some(registrar.directory().open().await.unwrap());
-    let founder = registrar.settings.node.clone();
+    observed.share.dir = Some(share_client.directory().open().await.unwrap());
+    let founder = share_client.settings.node.clone();
     let bootstrap = move |file: &ClusterRecordFile| file.bootstrap(&founder, "first", Timestamp::now());
     step.update_cluster_record(&observed.share, bootstrap).await.unwrap();
     assert_eq!(step.begin(&observed.share).await.unwrap(), "recorded that this node is leaving");

@@ -36,7 +36,7 @@ impl QuorumWitnessReconcileStep {
     ) -> Result<String, Fault> {
         let to_fault = |err: NatsServerRequestError| Fault::new(Reason::WitnessDown, err.to_string());
         let Some(record) = membership.record.clone() else {
-            return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets are no longer available"));
+            return Err(Fault::new(Reason::SecretsMissing, "the cluster record is no longer available"));
         };
         let cluster_state = (membership.nodes.clone(), record);
         let send = |client: NatsClient| {

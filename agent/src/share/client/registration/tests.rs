@@ -10,8 +10,8 @@ use crate::host::blocking::DiskThreadQuota;
 use crate::host::node_key;
 use crate::share::deliver_document;
 
-/// Returns the registrar of the only member of a forest with this `status`. All its files are in `dir`.
-pub(crate) fn member(dir: &Path, status: ForestLifecycleStatus) -> NodeRegistrar {
+/// Returns the client of the only member of a forest with this `status`. All its files are in `dir`.
+pub(crate) fn member(dir: &Path, status: ForestLifecycleStatus) -> ShareClient {
     let mut settings =
         AgentSettings::parse("{forest_id: grove, node_id: n1}", Path::new("agent.yaml")).unwrap();
     settings.state_dir = dir.join("state");
@@ -30,7 +30,7 @@ pub(crate) fn member(dir: &Path, status: ForestLifecycleStatus) -> NodeRegistrar
 
     settings.operator = document.pins();
     deliver_document(&settings, document.sign(&operator).unwrap().file()).unwrap();
-    NodeRegistrar::new(Arc::new(settings), RegistryTimeouts::default())
+    ShareClient::new(Arc::new(settings), RegistryTimeouts::default())
 }
 
 fn addresses() -> NodeAddresses {
@@ -44,10 +44,10 @@ fn addresses() -> NodeAddresses {
 #[tokio::test]
 async fn registration_fails_if_the_forest_is_being_torn_down_when_its_change_is_computed() {
     let dir = tempfile::tempdir().unwrap();
-    let registrar = member(dir.path(), ForestLifecycleStatus::Removing);
-    let share = registrar.directory().open().await.unwrap();
-    let mut verifier = registrar.verifier(&share).await.unwrap();
-    let registration = registrar.registration(&addresses()).await.unwrap();
+    let share_client = member(dir.path(), ForestLifecycleStatus::Removing);
+    let share = share_client.directory().open().await.unwrap();
+    let mut verifier = share_client.verifier(&share).await.unwrap();
+    let registration = share_client.registration(&addresses()).await.unwrap();
     let mut progress = RegistrationProgress { action: RegistryEntryAction::None, latest: Registry::empty() };
 
     let refusal = progress.compute_change(&Registry::empty(), &registration, &mut verifier).unwrap_err();
@@ -58,7 +58,7 @@ async fn registration_fails_if_the_forest_is_being_torn_down_when_its_change_is_
 #[tokio::test]
 async fn planning_a_registration_reads_the_state_directory_on_the_disk_thread() {
     let dir = tempfile::tempdir().unwrap();
-    let registrar = member(dir.path(), ForestLifecycleStatus::Active);
+    let share_client = member(dir.path(), ForestLifecycleStatus::Active);
     let registry = Registry::empty();
     let addresses = addresses();
     let quota = DiskThreadQuota::default();
@@ -66,7 +66,7 @@ async fn planning_a_registration_reads_the_state_directory_on_the_disk_thread() 
     let stalled_read = run_blocking(move || Ok(gate.recv()));
     assert!(quota.clone().limit(stalled_read).now_or_never().is_none());
 
-    let mut plan = Box::pin(quota.limit(registrar.plan(&registry, &addresses)));
+    let mut plan = Box::pin(quota.limit(share_client.plan(&registry, &addresses)));
     assert!(plan.as_mut().now_or_never().is_none());
 
     drop(release);

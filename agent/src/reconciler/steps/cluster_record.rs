@@ -1,4 +1,4 @@
-//! Step `secrets`: bootstraps the forest exactly once, and follows its cluster record. The newest valid record is cached
+//! Step `cluster_record`: bootstraps the forest exactly once, and follows its cluster record. The newest valid record is cached
 //! locally, and written back if the share has anything else.
 
 use std::sync::Arc;
@@ -77,19 +77,19 @@ impl ClusterRecordStore {
     }
 
     async fn run_check(self, share: ObservedShare) -> Result<ReconcileStepCheckOutcome, Fault> {
-        let settings = Arc::clone(&self.registrar.settings);
+        let settings = Arc::clone(&self.share_client.settings);
         if let Some(since) = &share.removed_at {
             return Err(removed_fault(&settings, since));
         }
 
-        self.registrar.follow(share.admitted().ok_or_else(no_document_fault)?);
+        self.share_client.follow(share.admitted().ok_or_else(no_document_fault)?);
         let read = self.read(share_dir(&share)?).await?;
         let status = self.status(&read);
         let ClusterRecordRead { verifier, view, .. } = read;
         verifier.remember_record(&view);
 
         let forgery = view.problem.filter(|problem| *problem == ClusterRecordProblem::Forged);
-        let tampering = self.registrar.track_tampering(forgery.map(|problem| self.problem_fault(problem)));
+        let tampering = self.share_client.track_tampering(forgery.map(|problem| self.problem_fault(problem)));
         let mut updates = vec![ObservedStateUpdate::Tampering(tampering)];
         if view.record.record().is_some() {
             let read_at = if view.problem.is_none() { Some(Instant::now()) } else { None };

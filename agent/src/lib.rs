@@ -16,6 +16,7 @@ mod application_ports;
 mod cli;
 mod commands;
 mod config;
+mod context;
 mod control;
 mod data;
 mod fault;

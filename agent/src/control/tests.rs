@@ -27,6 +27,7 @@ use super::protocol::{ControlConnection, ControlProgress, DaemonMessage};
 use super::*;
 use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::test_node_status;
 use crate::membership::gate::NodeGate;
@@ -62,8 +63,14 @@ impl TestDaemon {
             watch::channel(Arc::new(test_node_status(std::time::Instant::now())));
         let signals = mpsc::unbounded_channel();
         let observed = watch::channel(ObservedNodeState::default()).1;
-        let streams = StreamInventoryGatherer::new(Arc::clone(settings), observed.clone(), status_rx.clone());
-        let gate = NodeGate::load(streams.clone(), Arc::new(EmptyForest), watch::Sender::new(None));
+        let context = NodeContext {
+            settings: Arc::clone(settings),
+            observed: observed.clone(),
+            status_updates: status_rx.clone(),
+        };
+        let streams = StreamInventoryGatherer::new(context.clone());
+        let gate =
+            NodeGate::load(context.clone(), streams.clone(), Arc::new(EmptyForest), watch::Sender::new(None));
         let handles = DaemonHandles {
             settings: Arc::clone(settings),
             process_id: rand::random::<u64>().to_string().leak(),
@@ -75,7 +82,7 @@ impl TestDaemon {
             share_client: ShareClient::new(Arc::clone(settings), RegistryTimeouts::default()),
             forest_health: Arc::new(EmptyForest),
             streams: streams.clone(),
-            restarts: PlannedRestartCoordinator { streams, gate },
+            restarts: PlannedRestartCoordinator { context, streams, gate },
         };
         let server = tokio::spawn(serve(handles.clone()));
         request(settings, AWAIT_DAEMON).await.unwrap();

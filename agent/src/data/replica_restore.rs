@@ -25,6 +25,7 @@ use forest_jetstream::mqtt;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::node::NodeStatus;
 use crate::servers::engine::EngineProperties;
@@ -44,6 +45,7 @@ const MQTT_INTERVAL: Duration = Duration::from_secs(10);
 /// The task that restores replica counts.
 #[derive(Debug)]
 pub struct ReplicaCountRestorer {
+    pub context: NodeContext,
     pub gatherer: StreamInventoryGatherer,
     /// Receives the message of an event for each change.
     pub events: mpsc::UnboundedSender<String>,
@@ -97,7 +99,7 @@ impl ReplicaCountRestorer {
 
     /// Notifies `new_work` whenever a mover has gone.
     async fn watch_other_movers(&self, new_work: &Notify) {
-        let mut status_updates = self.gatherer.status_updates.clone();
+        let mut status_updates = self.context.status_updates.clone();
         // NimsForest's server has a new address after each start.
         let state = |node_status: &NodeStatus| {
             (self.rank(node_status) < RESTORING_NODES, node_status.proxy_target.map(|target| target.address))
@@ -105,7 +107,7 @@ impl ReplicaCountRestorer {
         loop {
             let current @ (is_responsible, _) = state(&status_updates.borrow_and_update());
             let listen = async {
-                let connect = Poller::without_timeout(SETTLE_DELAY).until(|| self.gatherer.connect());
+                let connect = Poller::without_timeout(SETTLE_DELAY).until(|| self.context.connect());
                 if let Ok(nats) = connect.await {
                     wait_for_departed_mover(&nats).await;
                 }
@@ -129,7 +131,7 @@ impl ReplicaCountRestorer {
             let Some(membership) = self.membership_for_mqtt() else { continue };
             let nodes = (membership.routed_peers.len() + 1).saturating_sub(membership.replaced_nodes.len());
             let pass = async {
-                let nats = self.gatherer.connect().await?;
+                let nats = self.context.connect().await?;
                 nats.make_mqtt_retained_feeds_durable().await?;
                 nats.lacks_mqtt_replicas(nodes).await
             };
@@ -144,18 +146,18 @@ impl ReplicaCountRestorer {
 
     fn membership_for_mqtt(&self) -> Option<RestoreMembership> {
         let is_enabled =
-            self.gatherer.observed.borrow().share.trusted.as_ref()?.clients.accepts(ClientProtocol::Mqtt);
+            self.context.observed.borrow().share.trusted.as_ref()?.clients.accepts(ClientProtocol::Mqtt);
         if !is_enabled {
             return None;
         }
 
-        let node_status = Arc::clone(&self.gatherer.status_updates.borrow());
+        let node_status = Arc::clone(&self.context.status_updates.borrow());
         self.membership(&node_status).filter(|membership| membership.may_grow && self.rank(&node_status) == 0)
     }
 
     #[expect(clippy::disallowed_methods, reason = "the delay lets the membership settle")]
     async fn restore_continuously(&self, new_work: &Notify) {
-        let mut status_updates = self.gatherer.status_updates.clone();
+        let mut status_updates = self.context.status_updates.clone();
         let mut reported_failures = BTreeMap::new();
         let mut backoff = SETTLE_DELAY;
 
@@ -188,7 +190,7 @@ impl ReplicaCountRestorer {
 
     /// Returns the number of connected nodes that precede this one, or the highest number if there is no meta leader.
     fn rank(&self, node_status: &NodeStatus) -> usize {
-        let node = self.gatherer.settings.node.as_str();
+        let node = self.context.settings.node.as_str();
         let earlier = routed_peers(node_status).filter(|peer| peer.as_str() < node);
         if node_status.cluster.leader.is_some() { earlier.count() } else { usize::MAX }
     }
@@ -199,14 +201,14 @@ impl ReplicaCountRestorer {
             return None;
         }
 
-        let share = self.gatherer.observed.borrow().share.clone();
+        let share = self.context.observed.borrow().share.clone();
         // The consumers of a dead node's streams need their temporary counts until it has been removed.
         let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         if leaving.is_some_and(|leaving| leaving.stage == NodeLeaveStage::Stopped) {
             return None;
         }
 
-        let engine = EngineProperties::of(&self.gatherer.settings);
+        let engine = EngineProperties::of(&self.context.settings);
         // Without the share, a node could be leaving unnoticed.
         let may_grow = share.dir.is_some()
             && share.cluster_record().is_some_and(|record| {
@@ -226,7 +228,7 @@ impl ReplicaCountRestorer {
     }
 
     fn is_current(&self, membership: &RestoreMembership) -> bool {
-        let node_status = Arc::clone(&self.gatherer.status_updates.borrow());
+        let node_status = Arc::clone(&self.context.status_updates.borrow());
         self.membership(&node_status).as_ref() == Some(membership)
     }
 

@@ -34,9 +34,10 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use crate::agent_client::{ForestHealthSource, NodeHealth};
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::accept::{HealthListenerLimits, accept, listen};
-use crate::health::caller::{HttpCaller, NodeStatusReceiver};
+use crate::health::caller::HttpCaller;
 use crate::health::conn_limit::EvictionCounts;
 use crate::health::forest_cache::ForestHealthCache;
 use crate::health::forest_state::{forest_state, is_watching};
@@ -51,6 +52,7 @@ use crate::node::NodeStatus;
 struct HealthHandlerState {
     forest_cache: Arc<ForestHealthCache>,
     report_cache: Arc<HealthReportCache>,
+    context: NodeContext,
     streams: StreamInventoryGatherer,
     scrapes: Arc<Semaphore>,
     evictions: EvictionCounts,
@@ -85,11 +87,12 @@ pub async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache, evic
 
 /// Builds the HTTP router of the health endpoints. The handlers require [`SocketAddr`] connect info.
 pub fn router(
-    status_updates: NodeStatusReceiver,
+    context: NodeContext,
     forest: Arc<dyn ForestHealthSource>,
     streams: StreamInventoryGatherer,
     evictions: EvictionCounts,
 ) -> Router {
+    let status_updates = context.status_updates.clone();
     let forest_cache = Arc::new(ForestHealthCache::new(forest));
     Router::new()
         .route("/", get(get_page))
@@ -107,6 +110,7 @@ pub fn router(
         .with_state(HealthHandlerState {
             forest_cache,
             report_cache: Arc::default(),
+            context,
             streams,
             scrapes: Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES)),
             evictions,
@@ -125,7 +129,7 @@ async fn get_health(State(state): State<HealthHandlerState>, caller: HttpCaller)
 
 /// `GET /metrics`: the health report for Prometheus, and the NATS metrics for a caller that may see stream names.
 async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    let trust = caller.scraper_trust(&state.streams.settings);
+    let trust = caller.scraper_trust(&state.context.settings);
     let node_status = caller.node_status;
     let report = build_report(&node_status, trust, Instant::now(), Timestamp::now());
     let problems = if is_watching(&node_status) {
@@ -142,17 +146,18 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
 
     let permit = Arc::clone(&state.scrapes).acquire_owned().await;
     // The permit is held until the last piece of the servers' metrics has been rendered.
-    let pieces =
-        nats_metrics::scrape(&state.streams, &node_status).await.chain(std::iter::once_with(move || {
+    let pieces = nats_metrics::scrape(&state.context.settings, &state.streams, &node_status).await.chain(
+        std::iter::once_with(move || {
             drop(permit);
             own
-        }));
+        }),
+    );
     (headers, Body::from_stream(stream::iter(pieces.map(Ok::<_, Infallible>)))).into_response()
 }
 
 /// `GET /targets`: the health ports of all nodes, in the format of Prometheus's HTTP service discovery.
 async fn get_targets(State(state): State<HealthHandlerState>, caller: HttpCaller) -> Response {
-    if caller.scraper_trust(&state.streams.settings) == HttpCallerTrustLevel::Untrusted {
+    if caller.scraper_trust(&state.context.settings) == HttpCallerTrustLevel::Untrusted {
         let message = format!("{} may not list the nodes", caller.source.to_canonical());
         return forbidden(
             &Fault::new(Reason::StreamsHidden, message)
@@ -160,8 +165,8 @@ async fn get_targets(State(state): State<HealthHandlerState>, caller: HttpCaller
         );
     }
 
-    let settings = &state.streams.settings;
-    let observed = state.streams.observed.borrow();
+    let settings = &state.context.settings;
+    let observed = state.context.observed.borrow();
     // After an error, Prometheus keeps the targets that it has. An incomplete list would replace them.
     let (Some(own), Some(_)) = (observed.network.address(), &observed.share.registry) else {
         return StatusCode::SERVICE_UNAVAILABLE.into_response();

@@ -27,7 +27,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 
 use crate::agent_client::ForestHealthSource;
-use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::host::state_file::AgentStateFile;
 use crate::node::{GateFailure, GateRecord, PendingGate};
@@ -46,7 +46,7 @@ const MAX_RESTARTS_WHILE_LOADING: u64 = 2;
 /// Opens and checks this node's gate. Clones share its record.
 #[derive(Clone)]
 pub struct NodeGate {
-    settings: Arc<AgentSettings>,
+    context: NodeContext,
     streams: StreamInventoryGatherer,
     forest_health: Arc<dyn ForestHealthSource>,
     record: watch::Sender<PendingGate>,
@@ -56,13 +56,13 @@ pub struct NodeGate {
 impl NodeGate {
     /// Reads the record of an earlier agent from the disk, and publishes it and its successors on `record`.
     pub fn load(
+        context: NodeContext,
         streams: StreamInventoryGatherer,
         forest_health: Arc<dyn ForestHealthSource>,
         record: watch::Sender<PendingGate>,
     ) -> Self {
-        let settings = Arc::clone(&streams.settings);
-        record.send_replace(AgentStateFile::new(&settings).read().map(Arc::new));
-        Self { settings, streams, forest_health, record, update_lock: Arc::default() }
+        record.send_replace(AgentStateFile::new(&context.settings).read().map(Arc::new));
+        Self { context, streams, forest_health, record, update_lock: Arc::default() }
     }
 
     fn pending(&self) -> PendingGate {
@@ -80,7 +80,7 @@ impl NodeGate {
             Some(record) => Arc::unwrap_or_clone(record),
             None => {
                 let inventory = self.streams.gather_current().await;
-                let baseline = GateBaseline::new(self.settings.node.as_str(), &inventory, now);
+                let baseline = GateBaseline::new(self.context.settings.node.as_str(), &inventory, now);
                 GateRecord { baseline, ..GateRecord::default() }
             }
         };
@@ -97,11 +97,11 @@ impl NodeGate {
     /// Fails with `gate_failed`, or with `replicas_behind` after `timeout` without progress. Both name the streams and consumers.
     pub async fn check(&self, timeout: Duration, mut note: impl FnMut(String)) -> Result<(), Fault> {
         let Some(record) = self.pending() else { return Ok(()) };
-        let node = self.settings.node.as_str();
+        let node = self.context.settings.node.as_str();
         let mut check = GateCheck::new(node, &record.baseline, Instant::now());
         let mut poller = Poller::new(timeout, MAX_POLL_INTERVAL);
         let mut copies = CopyProgress::default();
-        let initial_restarts = self.streams.status_updates.borrow().engine.restarts;
+        let initial_restarts = self.context.status_updates.borrow().engine.restarts;
 
         let fault = loop {
             self.streams.wait_for_local_replicas(record.baseline.streams.len()).await;
@@ -138,7 +138,7 @@ impl NodeGate {
 
     /// Says how far the engine has got if it is still loading its store, as it may be after a reboot.
     fn describe_store_load(&self, initial_restarts: u64) -> Option<String> {
-        let node_status = self.streams.status_updates.borrow();
+        let node_status = self.context.status_updates.borrow();
         let server = &node_status.checks[HealthCheckName::NatsServer];
         let restarts = node_status.engine.restarts.saturating_sub(initial_restarts);
         if server.reason != Some(Reason::StoreLoading) || restarts > MAX_RESTARTS_WHILE_LOADING {
@@ -157,7 +157,7 @@ impl NodeGate {
     /// Refuses a planned restart while another node's gate has failed, because it could damage another replica in the same
     /// way. A node that has failed itself may restart, which can heal it.
     pub async fn require_intact_peers(&self) -> Result<(), Fault> {
-        let node = self.settings.node.to_string();
+        let node = self.context.settings.node.to_string();
         let failed = self.failed_nodes().await;
         if failed.is_empty() || failed.contains(&node) {
             return Ok(());
@@ -166,7 +166,7 @@ impl NodeGate {
             "{node} was not restarted, because an earlier change has damaged replicas on {}",
             format_name_list(&failed)
         );
-        let remedy = format!("run `morpheus doctor {}`", self.settings.forest);
+        let remedy = format!("run `morpheus doctor {}`", self.context.settings.forest);
         Err(Fault::new(Reason::GateFailed, message).with_remedy(remedy))
     }
 
@@ -184,7 +184,7 @@ impl NodeGate {
 
     /// Checks `record` periodically, and returns when it has been replaced.
     async fn follow(&self, record: &Arc<GateRecord>) -> Result<(), Fault> {
-        let mut check = GateCheck::new(self.settings.node.as_str(), &record.baseline, Instant::now());
+        let mut check = GateCheck::new(self.context.settings.node.as_str(), &record.baseline, Instant::now());
         let leaders = LeaderMover::default();
         let poller = Poller::without_timeout(RECHECK_INTERVAL);
         let next = loop {
@@ -227,7 +227,7 @@ impl NodeGate {
 
     /// Hands every group that this node leads to an intact replica, because readers and new replicas get the leader's data.
     async fn give_up_leadership(&self, leaders: &LeaderMover, earlier: &StreamInventory) -> NatsResult<()> {
-        let node = Some(self.settings.node.as_str());
+        let node = Some(self.context.settings.node.as_str());
         let failed = self.failed_nodes().await;
         // Under traffic, a follower can only be expected to have what the stream had in an earlier reading.
         let inventory = self.streams.gather_current().await;
@@ -236,7 +236,7 @@ impl NodeGate {
             successor.filter(|_| group.leader.as_deref() == node)
         };
 
-        let nats = self.streams.connect().await?;
+        let nats = self.context.connect().await?;
         let mut result = Ok(());
         for stream in &inventory.streams {
             // NimsForest's failover places its own leaders.
@@ -257,13 +257,13 @@ impl NodeGate {
             }
         }
 
-        let leads_meta_group = self.streams.status_updates.borrow().cluster.leader.as_deref() == node;
+        let leads_meta_group = self.context.status_updates.borrow().cluster.leader.as_deref() == node;
         let successor = inventory
             .node_ids()
             .find(|other| inventory.has_read(other) && failed.iter().all(|failed| failed != other));
         if leads_meta_group
             && let Some(successor) = successor
-            && let Some(system) = self.streams.connect_system().await?
+            && let Some(system) = self.context.connect_system().await?
         {
             system.transfer_meta_leadership(successor).await?;
         }
@@ -271,13 +271,17 @@ impl NodeGate {
     }
 
     fn acknowledgement(&self) -> u64 {
-        self.streams.acknowledgement(AcknowledgedLoss::Replicas)
+        self.context.acknowledgement(AcknowledgedLoss::Replicas)
     }
 
     fn damage_fault(&self, damage: &[String]) -> Fault {
-        let message =
-            format!("a change has damaged replicas on {}: {}", self.settings.node, format_name_list(damage));
-        let remedy = fill_placeholder(Reason::GateFailed.remedy(), "FOREST", self.settings.forest.as_str());
+        let message = format!(
+            "a change has damaged replicas on {}: {}",
+            self.context.settings.node,
+            format_name_list(damage)
+        );
+        let remedy =
+            fill_placeholder(Reason::GateFailed.remedy(), "FOREST", self.context.settings.forest.as_str());
         Fault::new(Reason::GateFailed, message).with_remedy(remedy)
     }
 
@@ -302,7 +306,7 @@ impl NodeGate {
     async fn store(&self, record: Option<GateRecord>) -> Result<(), Fault> {
         let record = record.map(Arc::new);
         self.record.send_replace(record.clone());
-        let file = AgentStateFile::<GateRecord>::new(&self.settings);
+        let file = AgentStateFile::<GateRecord>::new(&self.context.settings);
         let writing =
             spawn_blocking(move || record.map_or_else(|| file.remove(), |record| file.write(&record)));
         writing

@@ -29,6 +29,7 @@ use forest_jetstream::mover::{
 use forest_jetstream::source_position::SourcePinOutcome;
 
 use super::gate::{NodeGate, behind_fault};
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
@@ -46,6 +47,7 @@ const LEAVE_MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Prepares planned restarts and holds the gate that they must pass.
 #[derive(Clone)]
 pub struct PlannedRestartCoordinator {
+    pub context: NodeContext,
     pub streams: StreamInventoryGatherer,
     pub gate: NodeGate,
 }
@@ -175,9 +177,9 @@ impl PlannedRestartCoordinator {
     /// takes no time unless a stream or consumer is only in the server's memory, or the server leads a work queue with
     /// sources while a node is being removed. A failure is logged.
     pub async fn prepare_unattended(&self) {
-        let node = self.streams.settings.node.as_str();
+        let node = self.context.settings.node.as_str();
         let Ok(monitor) = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT) else { return };
-        let Ok(jsz) = monitor.jsz_with_consumers(self.streams.settings.listen.monitor).await else { return };
+        let Ok(jsz) = monitor.jsz_with_consumers(self.context.settings.listen.monitor).await else { return };
 
         let responses = StreamServerResponses {
             servers: [(node.to_owned(), jsz)].into(),
@@ -186,7 +188,7 @@ impl PlannedRestartCoordinator {
         let local = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
 
         let leaving =
-            self.streams.observed.borrow().share.cluster_record().and_then(|record| record.leaving.clone());
+            self.context.observed.borrow().share.cluster_record().and_then(|record| record.leaving.clone());
         let could_refill = leaving.is_some() && !queues_with_sources(&local, node).is_empty();
         let timeout = match leaving.map(|leaving| leaving.stage) {
             Some(NodeLeaveStage::Moving) => LEAVE_MOVE_TIMEOUT,
@@ -208,7 +210,7 @@ impl PlannedRestartCoordinator {
     /// Prepares a restart of the local server that undoes a change. It preserves the memory state that still works, and
     /// waits for nothing else, because the change may have broken it.
     pub async fn prepare_rollback(&self, note: impl FnMut(String)) -> Result<(), Fault> {
-        let node = self.streams.settings.node.as_str();
+        let node = self.context.settings.node.as_str();
         let inventory = self.streams.gather_current().await;
         if !inventory.has_read(node) || inventory.completeness == InventoryCompleteness::Unknown {
             return Ok(());
@@ -245,7 +247,7 @@ impl PlannedRestartCoordinator {
         let mut unpinned = BTreeMap::new();
         for stream in queues_with_sources(inventory, node) {
             let pin = || async {
-                match self.streams.connect().await?.pin_source_positions(&stream).await? {
+                match self.context.connect().await?.pin_source_positions(&stream).await? {
                     SourcePinOutcome::SourcesBehind => {
                         Err(NatsServerRequestError::new(&stream, "a source lags or is disconnected"))
                     }

@@ -43,6 +43,7 @@ use super::stop_preparation::NimsforestStopPreparation;
 use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
 use super::watchdog::{run_watchdog, wait_for};
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::nimsforest::stream_status::StreamStatus;
@@ -73,7 +74,6 @@ const WITNESS_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 const PROMOTE_REQUEST_TTL: Duration = Duration::from_secs(20);
 
 struct NimsforestFailoverController {
-    settings: Arc<AgentSettings>,
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<NimsforestFailoverStatus>,
     keeper: Arc<LeaderLeaseKeeper>,
@@ -94,6 +94,7 @@ struct NimsforestFailoverController {
     leader_transfer_since: Option<Duration>,
     /// Time since which the start of NimsForest has been waiting for the witness of a leaving node.
     witness_awaited_since: Option<Duration>,
+    context: NodeContext,
     gatherer: StreamInventoryGatherer,
     /// The mover, while there are replicas to move.
     mover: Option<ReplicaMover>,
@@ -157,7 +158,7 @@ pub async fn run_failover_controller(
     restarts: PlannedRestartCoordinator,
     events: mpsc::UnboundedSender<String>,
 ) {
-    let settings = Arc::clone(&restarts.streams.settings);
+    let settings = Arc::clone(&restarts.context.settings);
     let renewal = keeper.run_renewal(&settings, observed.clone());
     let port_discovery = run_port_discovery(&settings, observed.clone(), role_tx.clone());
     let announcement = run_leader_announcement(&settings, keeper.subscribe());
@@ -166,11 +167,11 @@ pub async fn run_failover_controller(
     let handover = shutdown.supervise(keeper.subscribe(), observed.clone());
 
     let mut controller = NimsforestFailoverController {
-        settings: Arc::clone(&settings),
         supervisor_tx,
         role_tx,
         keeper: Arc::clone(&keeper),
         shutdown: shutdown.clone(),
+        context: restarts.context.clone(),
         gatherer: restarts.streams.clone(),
         mover: None,
         move_awaited_since: None,
@@ -285,7 +286,7 @@ impl Drop for NimsforestFailoverController {
 
         // A start that is still being prepared could take place after the lease has run out.
         let role = self.role_tx.borrow().role;
-        let is_running = nimsforest_pid(&self.gatherer.observed.borrow()).is_some();
+        let is_running = nimsforest_pid(&self.context.observed.borrow()).is_some();
         if role != DesiredNimsforestRole::Founder && !is_running {
             self.publish_role(DesiredNimsforestRole::Standby);
         }
@@ -301,8 +302,9 @@ impl NimsforestFailoverController {
         updates: &mut watch::Receiver<ObservedNodeState>,
     ) {
         let delay = self.poll_delay();
-        let engine =
-            |observed: &ObservedNodeState| (observed.engine.pid(), running_process(&self.settings, observed));
+        let engine = |observed: &ObservedNodeState| {
+            (observed.engine.pid(), running_process(&self.context.settings, observed))
+        };
 
         let is_holder_overdue = self.keeper.tracker().lease_age(SystemClock.boottime()) >= OVERDUE_LEASE_AGE;
         let prompting_client =
@@ -343,8 +345,8 @@ impl NimsforestFailoverController {
         }
 
         let record = observed.share.cluster_record();
-        let local_node = self.settings.node.to_string();
-        let nodes = ForestMembers::new(&self.settings, observed.share.peers().node_ids(), record);
+        let local_node = self.context.settings.node.to_string();
+        let nodes = ForestMembers::new(&self.context.settings, observed.share.peers().node_ids(), record);
         let tracker = self.keeper.tracker();
         let lease_exists = tracker.held().is_some() || tracker.last_lease().is_some();
         if nodes.remaining.len() < 2 && nodes.founder_runs_by_default && !lease_exists {
@@ -353,9 +355,11 @@ impl NimsforestFailoverController {
 
         let Some(record) = record else { return };
         self.keeper.set_failover_disabled(nodes.failover_disabled);
-        self.down_nodes.update(&self.settings, observed, &tracker, self.shutdown.is_requested()).await;
+        self.down_nodes
+            .update(&self.context.settings, observed, &tracker, self.shutdown.is_requested())
+            .await;
 
-        let nats = match observed.nimsforest.client_address(&self.settings, &observed.engine) {
+        let nats = match observed.nimsforest.client_address(&self.context.settings, &observed.engine) {
             Some(address) => self.cached_client.get_or_connect(address, None, CONNECT_TIMEOUT).await.ok(),
             None => None,
         };
@@ -461,8 +465,8 @@ impl NimsforestFailoverController {
         let Some(contents) = contents else { return };
 
         let down_nodes = self.down_nodes.names();
-        if running_process(&self.settings, observed) == RunningEngineKind::Standby
-            && depends_on_replicas(self.settings.node.as_str(), contents, &down_nodes)
+        if running_process(&self.context.settings, observed) == RunningEngineKind::Standby
+            && depends_on_replicas(self.context.settings.node.as_str(), contents, &down_nodes)
         {
             self.replicas =
                 Some(self.gatherer.gather_replicas(&streams::HOLDER_MANAGED_STREAMS, &down_nodes).await);
@@ -483,8 +487,8 @@ impl NimsforestFailoverController {
 
         let Some(previous) = tracker.last_lease().map(|stored| &stored.lease) else { return Ok(()) };
         let node = if previous.holder.is_empty() { &previous.previous_holder } else { &previous.holder };
-        if self.keeper.tracker().held().is_some() && node != self.settings.node.as_str() {
-            let work = self.gatherer.observed.borrow().nimsforest.work.clone();
+        if self.keeper.tracker().held().is_some() && node != self.context.settings.node.as_str() {
+            let work = self.context.observed.borrow().nimsforest.work.clone();
             work.record_loss(&format!("stopped on {node}"), &previous.busy_components);
         }
         Ok(())
@@ -493,7 +497,7 @@ impl NimsforestFailoverController {
     async fn release_lease(&self, lease_stream: &LeaderLeaseStreamClient, successor: &str) -> NatsResult<()> {
         let cause = if self.shutdown.is_requested() {
             LeaseReleaseCause::Shutdown {
-                discarded: self.gatherer.observed.borrow().nimsforest.work.discarded(),
+                discarded: self.context.observed.borrow().nimsforest.work.discarded(),
             }
         } else {
             LeaseReleaseCause::Switchover
@@ -543,7 +547,7 @@ impl NimsforestFailoverController {
         tracker: &LeaderLeaseTracker,
         has_promote_request: bool,
     ) {
-        let is_standby = running_process(&self.settings, observed) == RunningEngineKind::Standby;
+        let is_standby = running_process(&self.context.settings, observed) == RunningEngineKind::Standby;
         let meta_group = if is_standby && (tracker.held().is_some() || !self.down_nodes.names().is_empty()) {
             self.fetch_meta_group(observed).await
         } else {
@@ -558,7 +562,7 @@ impl NimsforestFailoverController {
     /// Fetches the meta group from its leader, through the standby server.
     async fn fetch_meta_group(&mut self, observed: &ObservedNodeState) -> Option<MetaGroup> {
         let user = observed.share.node_key()?;
-        let address = self.settings.listen.client;
+        let address = self.context.settings.listen.client;
         let sys =
             self.cached_system_client.get_or_connect(address, Some(user), CONNECT_TIMEOUT).await.ok()?;
         let group = system::fetch_meta_group(&sys, CONNECT_TIMEOUT).await.ok()??;
@@ -580,7 +584,8 @@ impl NimsforestFailoverController {
             return None;
         }
 
-        let meta = self.monitor.as_ref()?.jsz(self.settings.listen.monitor).await.ok()?.meta_cluster?;
+        let meta =
+            self.monitor.as_ref()?.jsz(self.context.settings.listen.monitor).await.ok()?.meta_cluster?;
         if meta.leader.is_empty() {
             return None;
         }
@@ -597,14 +602,14 @@ impl NimsforestFailoverController {
         contents: Option<&NimsforestStreamAndConsumerState>,
         promote_target: Option<&str>,
     ) {
-        let process = running_process(&self.settings, observed);
+        let process = running_process(&self.context.settings, observed);
         let nimsforest_running = process == RunningEngineKind::Nimsforest;
         let lease_state = tracker.state(SystemClock.boottime(), nimsforest_running);
         if let Some(group) = &observed.cluster.view.meta_group {
             self.pending_leaders.observe(group, &nodes.remaining);
         }
 
-        self.awaits_handover = promote_target == Some(self.settings.node.as_str())
+        self.awaits_handover = promote_target == Some(self.context.settings.node.as_str())
             && matches!(lease_state, LeaderLeaseState::HeldByOther(_));
 
         let lease = tracker.last_lease().map(|stored| &stored.lease);
@@ -621,7 +626,7 @@ impl NimsforestFailoverController {
             .move_awaited_since
             .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < SCALE_UP_TIMEOUT);
         let inputs = FailoverInputs {
-            local_node: self.settings.node.as_str(),
+            local_node: self.context.settings.node.as_str(),
             nodes: &nodes.remaining,
             leaving_node: nodes.leaving_node.as_deref(),
             process,
@@ -673,7 +678,7 @@ impl NimsforestFailoverController {
 
         // Never remove replicas based on a registry that a previous run of the agent cached.
         let is_stale = action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
-            && !observed.share.is_fresh(&self.settings);
+            && !observed.share.is_fresh(&self.context.settings);
         let action = if is_stale { NimsforestFailoverAction::Idle } else { action };
 
         let previous_role = self.role_tx.borrow().role;
@@ -702,7 +707,7 @@ impl NimsforestFailoverController {
 
     fn report_kept_leaderships(&self, inputs: &FailoverInputs<'_>) {
         for description in describe_kept_leaderships(inputs) {
-            let forest = &self.settings.forest;
+            let forest = &self.context.settings.forest;
             let message = format!(
                 "NimsForest starts although {description}; run `morpheus stream verify {forest} --repair`"
             );
@@ -723,7 +728,7 @@ impl NimsforestFailoverController {
         let is_for_membership = match &action {
             NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange) => true,
             NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(_)) => {
-                !nodes.remaining.contains(self.settings.node.as_str())
+                !nodes.remaining.contains(self.context.settings.node.as_str())
             }
             _ => false,
         };
@@ -817,7 +822,7 @@ impl NimsforestFailoverController {
         if let Some(pid) = nimsforest_pid(observed) {
             planned_stop::stop_when_idle(
                 &self.supervisor_tx,
-                &self.gatherer.observed,
+                &self.context.observed,
                 pid,
                 kill_delay,
                 next_start,
@@ -834,7 +839,7 @@ impl NimsforestFailoverController {
         match action {
             NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(successor)) => {
                 let next_start = NextStart::Switchover {
-                    node: self.settings.node.to_string(),
+                    node: self.context.settings.node.to_string(),
                     successor: successor.clone(),
                     is_urgent: self.shutdown.is_requested(),
                 };
@@ -860,7 +865,7 @@ impl NimsforestFailoverController {
                 let Some(key) = observed.share.node_key() else {
                     return Ok(());
                 };
-                let addr = self.settings.listen.client;
+                let addr = self.context.settings.listen.client;
                 let sys = self.cached_system_client.get_or_connect(addr, Some(key), CONNECT_TIMEOUT).await?;
                 sys.transfer_meta_leadership(target).await
             }

@@ -36,6 +36,7 @@ use super::leader_evacuation::{evacuate_leaders, leads_input};
 use super::stream_status::StreamStatus;
 use super::streams::{self, HUMUS, SOIL};
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::node::ObservedNodeState;
 
@@ -62,6 +63,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_mins(30);
 /// Places the leaders during one run of NimsForest.
 pub(super) struct OutputLeaderKeeper<'a> {
     input: NimsforestInput,
+    context: &'a NodeContext,
     gatherer: &'a StreamInventoryGatherer,
     events: &'a mpsc::UnboundedSender<String>,
     leaders: LeaderMover,
@@ -73,12 +75,14 @@ impl<'a> OutputLeaderKeeper<'a> {
     /// `address` is the client port of NimsForest's server. `events` receives the cause of each failed attempt.
     pub(super) fn new(
         address: SocketAddr,
+        context: &'a NodeContext,
         gatherer: &'a StreamInventoryGatherer,
         events: &'a mpsc::UnboundedSender<String>,
     ) -> Self {
         let input = NimsforestInput::new(address);
         Self {
             input,
+            context,
             gatherer,
             events,
             leaders: LeaderMover::default(),
@@ -106,7 +110,7 @@ impl<'a> OutputLeaderKeeper<'a> {
         self.input.resume().await;
 
         loop {
-            let is_replicated = has_replicated_streams(&self.gatherer.observed.borrow());
+            let is_replicated = has_replicated_streams(&self.context.observed.borrow());
             if is_replicated
                 && Instant::now() >= self.next_attempt_at
                 && let Ok(outputs) = self.fetch_outputs().await
@@ -132,7 +136,7 @@ impl<'a> OutputLeaderKeeper<'a> {
 
     /// Makes one attempt to move those leaders of the `outputs` that are misplaced. The input flows again afterwards.
     async fn place_leaders(&mut self, outputs: &[StreamStatus], stopping_node: Option<&str>) {
-        let active_node = self.gatherer.settings.node.as_str();
+        let active_node = self.context.settings.node.as_str();
         let mut transfers = Vec::new();
         for stream in outputs {
             let successors = list_successors(stream, active_node, stopping_node);
@@ -185,7 +189,7 @@ impl<'a> OutputLeaderKeeper<'a> {
         }
 
         if let Some(node) = stopping_node.filter(|_| result.is_ok()) {
-            let webhooks = self.gatherer.observed.borrow().nimsforest.webhooks.clone();
+            let webhooks = self.context.observed.borrow().nimsforest.webhooks.clone();
             drop(evacuate_leaders(nats, &self.leaders, &[node], &webhooks).await);
         }
         result

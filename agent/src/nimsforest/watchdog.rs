@@ -17,6 +17,7 @@ use super::output_leaders::OutputLeaderKeeper;
 use super::planned_stop::{self, NextStart};
 use super::{startup_requests, streams};
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::{DesiredRunSender, ObservedNodeState};
@@ -42,7 +43,7 @@ pub(super) async fn run_watchdog(
             if let Some(pid) = pid {
                 observers.begin_run();
                 let cause = tokio::select! {
-                    never = serve_run(pid, &restarts.streams, &events) => match never {},
+                    never = serve_run(pid, &restarts.context, &restarts.streams, &events) => match never {},
                     () = follow_run(settings, pid, latest.clone(), &mut observers) => "its observers on RIVER are missing",
                     () = wait_for(&mut latest, |observed| observed.share.suspends_nimsforest()) => {
                         "an operation changes its streams"
@@ -116,10 +117,11 @@ async fn follow_run(
 /// Places the leaders and serves requests for a drain, from the end of the start of the process `pid`.
 async fn serve_run(
     pid: u32,
+    context: &NodeContext,
     gatherer: &StreamInventoryGatherer,
     events: &mpsc::UnboundedSender<String>,
 ) -> Infallible {
-    let mut observed = gatherer.observed.clone();
+    let mut observed = context.observed.clone();
     let address = wait_for_client_address(&observed, pid).await;
     wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)).await;
 
@@ -131,14 +133,14 @@ async fn serve_run(
             tokio::select! {
                 biased;
                 () = drain.wait_for_draining_pid(|draining| draining == Some(pid)) => {}
-                never = Box::pin(OutputLeaderKeeper::new(address, gatherer, events).run()) => match never {},
+                never = Box::pin(OutputLeaderKeeper::new(address, context, gatherer, events).run()) => match never {},
             }
         }
     };
 
     tokio::select! {
         never = keep_leaders => never,
-        never = remote::serve(address, gatherer.settings.node.as_str(), &drain, pid) => never,
+        never = remote::serve(address, context.settings.node.as_str(), &drain, pid) => never,
     }
 }
 

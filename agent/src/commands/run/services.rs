@@ -13,6 +13,7 @@ use crate::acme::AcmeService;
 use crate::application_ports::ApplicationPorts;
 use crate::commands::AgentCliCommandError;
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::data::replica_restore::ReplicaCountRestorer;
 use crate::data::schedule::Scheduler;
 use crate::data::stream_inventory::{StreamInventoryGatherer, run_stream_monitor};
@@ -33,8 +34,7 @@ use crate::nimsforest::webhooks::WebhookService;
 use crate::nimsforest::{controller, lost_work};
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{
-    BackgroundStatus, BinaryDigests, DesiredRunSender, NodeStatus, ObservedNodeState, PendingGate,
-    ProberReport,
+    BackgroundStatus, BinaryDigests, DesiredRunSender, ObservedNodeState, PendingGate, ProberReport,
 };
 use crate::reconciler::probe::binaries::publish_digests;
 use crate::reconciler::{ChildSupervisors, ReconcilerOutputs, event_log, probe};
@@ -52,9 +52,7 @@ pub(super) struct ServiceStatusSenders {
 
 /// The running services, and the inputs that they share.
 pub(super) struct Services {
-    settings: Arc<AgentSettings>,
-    observed: watch::Receiver<ObservedNodeState>,
-    status_updates: watch::Receiver<Arc<NodeStatus>>,
+    context: NodeContext,
     streams: StreamInventoryGatherer,
     events: mpsc::UnboundedSender<String>,
     /// The tasks that can be aborted at any point.
@@ -70,18 +68,15 @@ impl Services {
         settings: &Arc<AgentSettings>,
         outputs: &ReconcilerOutputs,
     ) -> (Self, mpsc::UnboundedReceiver<String>) {
-        let observed = outputs.observed.subscribe();
-        let status_updates = outputs.status_updates.subscribe();
+        let context = NodeContext {
+            settings: Arc::clone(settings),
+            observed: outputs.observed.subscribe(),
+            status_updates: outputs.status_updates.subscribe(),
+        };
         let (events, event_rx) = mpsc::unbounded_channel();
         let services = Self {
-            settings: Arc::clone(settings),
-            streams: StreamInventoryGatherer::new(
-                Arc::clone(settings),
-                observed.clone(),
-                status_updates.clone(),
-            ),
-            observed,
-            status_updates,
+            streams: StreamInventoryGatherer::new(context.clone()),
+            context,
             events,
             tasks: JoinSet::new(),
             graceful_tasks: JoinSet::new(),
@@ -97,8 +92,9 @@ impl Services {
 
     /// Starts to persist the node's events.
     pub(super) fn start_event_log(&mut self) {
-        let state_dir = self.settings.state_dir.clone();
-        let writer = event_log::run_event_writer(state_dir, self.status_updates.clone(), self.stop.clone());
+        let state_dir = self.context.settings.state_dir.clone();
+        let writer =
+            event_log::run_event_writer(state_dir, self.context.status_updates.clone(), self.stop.clone());
         self.graceful_tasks.spawn(writer);
     }
 
@@ -111,17 +107,18 @@ impl Services {
 
         let webhooks = WebhookService {
             ports: ports.clone(),
-            settings: Arc::clone(&self.settings),
-            observed: self.observed.clone(),
-            status_updates: self.status_updates.clone(),
+            settings: Arc::clone(&self.context.settings),
+            observed: self.context.observed.clone(),
+            status_updates: self.context.status_updates.clone(),
         };
         self.spawn(webhooks.run());
 
-        if EngineProperties::of(&self.settings).has_fixed_client_port {
+        if EngineProperties::of(&self.context.settings).has_fixed_client_port {
             return Ok(None);
         }
-        let address = self.settings.listen.client;
-        let result = NimsforestClientTcpProxy::start(address, self.status_updates.clone(), self.stop.clone());
+        let address = self.context.settings.listen.client;
+        let result =
+            NimsforestClientTcpProxy::start(address, self.context.status_updates.clone(), self.stop.clone());
         result.map(Some).map_err(|err| AgentCliCommandError::new(Reason::NoThread, err))
     }
 
@@ -133,17 +130,21 @@ impl Services {
         proxy: Option<&NimsforestClientTcpProxy>,
         digests: watch::Sender<BinaryDigests>,
     ) -> mpsc::Receiver<ProberReport> {
-        self.spawn(publish_digests(Arc::clone(&self.settings), self.observed.clone(), digests));
+        self.spawn(publish_digests(
+            Arc::clone(&self.context.settings),
+            self.context.observed.clone(),
+            digests,
+        ));
 
         let (stream_health_tx, stream_health) = watch::channel(None);
         self.spawn(run_stream_monitor(self.streams.clone(), stream_health_tx, self.events.clone()));
 
         let (report_tx, reports) = mpsc::channel(4);
         self.spawn(probe::run(
-            Arc::clone(&self.settings),
+            Arc::clone(&self.context.settings),
             outputs.engine_pid.subscribe(),
             children.engine.status(),
-            self.observed.clone(),
+            self.context.observed.clone(),
             report_tx,
             proxy.map(NimsforestClientTcpProxy::listen_error),
             (self.streams.clone(), stream_health),
@@ -157,21 +158,17 @@ impl Services {
         ports: &ApplicationPorts,
     ) -> Arc<NatsHealthReportExchange> {
         let exchange = NatsHealthReportExchange::new(
-            Arc::clone(&self.settings),
-            self.observed.clone(),
-            self.status_updates.clone(),
+            Arc::clone(&self.context.settings),
+            self.context.observed.clone(),
+            self.context.status_updates.clone(),
         );
         self.spawn(exchange.clone().serve_requests());
         let exchange = Arc::new(exchange);
 
-        let router = health::router(
-            self.status_updates.clone(),
-            exchange.clone(),
-            self.streams.clone(),
-            ports.evictions(),
-        );
-        let tls = health_port_tls(&self.settings, self.observed.clone());
-        self.spawn(health::serve(self.settings.listen.health, router, tls, ports.evictions()));
+        let router =
+            health::router(self.context.clone(), exchange.clone(), self.streams.clone(), ports.evictions());
+        let tls = health_port_tls(&self.context.settings, self.context.observed.clone());
+        self.spawn(health::serve(self.context.settings.listen.health, router, tls, ports.evictions()));
         exchange
     }
 
@@ -183,10 +180,10 @@ impl Services {
         status: watch::Sender<BackgroundStatus>,
     ) {
         let scheduler = Scheduler {
-            settings: Arc::clone(&self.settings),
+            settings: Arc::clone(&self.context.settings),
             config: config.to_owned(),
-            observed: self.observed.clone(),
-            status_updates: self.status_updates.clone(),
+            observed: self.context.observed.clone(),
+            status_updates: self.context.status_updates.clone(),
             forest_health: forest_health.clone(),
             status: status.clone(),
             events: self.events.clone(),
@@ -195,9 +192,9 @@ impl Services {
         self.graceful_tasks.spawn(scheduler.run());
 
         let notifier = Notifier {
-            settings: Arc::clone(&self.settings),
-            observed: self.observed.clone(),
-            status_updates: self.status_updates.clone(),
+            settings: Arc::clone(&self.context.settings),
+            observed: self.context.observed.clone(),
+            status_updates: self.context.status_updates.clone(),
             status,
         };
         self.spawn(notifier.run());
@@ -211,8 +208,8 @@ impl Services {
         status: watch::Sender<BackgroundStatus>,
     ) {
         let service = AcmeService {
-            settings: Arc::clone(&self.settings),
-            observed: self.observed.clone(),
+            settings: Arc::clone(&self.context.settings),
+            observed: self.context.observed.clone(),
             ports: ports.clone(),
             status,
             reconcile_requests: Arc::clone(reconcile_requests),
@@ -228,21 +225,26 @@ impl Services {
         reconcile_requests: &Arc<Notify>,
         pending_gate: watch::Sender<PendingGate>,
     ) -> PlannedRestartCoordinator {
-        self.spawn(run_client_gate(Arc::clone(&self.settings), self.observed.clone()));
-        self.spawn(expedite_first_joins(Arc::clone(&self.settings), self.observed.clone()));
+        self.spawn(run_client_gate(Arc::clone(&self.context.settings), self.context.observed.clone()));
+        self.spawn(expedite_first_joins(Arc::clone(&self.context.settings), self.context.observed.clone()));
         self.spawn(fetch_documents_from_peers(
-            Arc::clone(&self.settings),
-            self.observed.clone(),
-            self.status_updates.clone(),
+            Arc::clone(&self.context.settings),
+            self.context.observed.clone(),
+            self.context.status_updates.clone(),
             Arc::clone(reconcile_requests),
         ));
 
-        let restorer = ReplicaCountRestorer { gatherer: self.streams.clone(), events: self.events.clone() };
+        let restorer = ReplicaCountRestorer {
+            context: self.context.clone(),
+            gatherer: self.streams.clone(),
+            events: self.events.clone(),
+        };
         self.spawn(restorer.run());
 
-        let gate = NodeGate::load(self.streams.clone(), forest_health.clone(), pending_gate);
+        let gate =
+            NodeGate::load(self.context.clone(), self.streams.clone(), forest_health.clone(), pending_gate);
         self.spawn(gate.clone().run());
-        PlannedRestartCoordinator { streams: self.streams.clone(), gate }
+        PlannedRestartCoordinator { context: self.context.clone(), streams: self.streams.clone(), gate }
     }
 
     /// Starts the relay of NimsForest's held messages, the sync of its store, and its failover. Returns the fence,
@@ -256,29 +258,30 @@ impl Services {
         status: watch::Sender<NimsforestFailoverStatus>,
     ) -> Option<LeaseFence> {
         self.spawn(relay::run_relay(
-            Arc::clone(&self.settings),
-            self.observed.clone(),
-            self.status_updates.clone(),
+            Arc::clone(&self.context.settings),
+            self.context.observed.clone(),
+            self.context.status_updates.clone(),
         ));
-        self.spawn(run_store_sync(Arc::clone(&self.settings), self.observed.clone()));
+        self.spawn(run_store_sync(Arc::clone(&self.context.settings), self.context.observed.clone()));
 
-        if !EngineProperties::of(&self.settings).has_standby_server {
+        if !EngineProperties::of(&self.context.settings).has_standby_server {
             return None;
         }
 
-        let work = self.observed.borrow().nimsforest.work.clone();
+        let work = self.context.observed.borrow().nimsforest.work.clone();
         self.spawn(lost_work::follow_work(children.engine.status(), work.clone()));
         self.graceful_tasks.spawn(lost_work::keep_warning(
-            Arc::clone(&self.settings),
+            Arc::clone(&self.context.settings),
             work,
             self.stop.clone(),
         ));
 
-        let keeper = Arc::new(LeaderLeaseKeeper::load(&self.settings));
-        let fence = LeaseFence::start(keeper.subscribe(), self.observed.clone(), supervisor_tx.clone());
+        let keeper = Arc::new(LeaderLeaseKeeper::load(&self.context.settings));
+        let fence =
+            LeaseFence::start(keeper.subscribe(), self.context.observed.clone(), supervisor_tx.clone());
         self.spawn(controller::run_failover_controller(
             keeper,
-            self.observed.clone(),
+            self.context.observed.clone(),
             supervisor_tx.clone(),
             status,
             handover.clone(),

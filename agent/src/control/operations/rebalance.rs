@@ -15,6 +15,7 @@ use forest_jetstream::observer::wait_for_outage;
 
 use super::ControlOperation;
 use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
 
@@ -117,16 +118,16 @@ impl ControlOperation {
     }
 
     async fn connect_mover(&self, plan: &BalancePlan) -> Result<ReplicaMover, Fault> {
-        let streams = &self.daemon.streams;
+        let PlannedRestartCoordinator { context, streams, .. } = &self.daemon.restarts;
         let to_fault = |err: NatsServerRequestError| incomplete(err.to_string());
-        let system = streams.connect_system().await.map_err(to_fault)?;
+        let system = context.connect_system().await.map_err(to_fault)?;
         if system.is_none() && !plan.replica_moves.is_empty() {
             let fault =
                 incomplete("cannot move replicas, because this node's server has no system user".to_owned());
             return Err(fault.with_remedy("run the command on a standby node"));
         }
         let options = ReplicaMoverOptions { system, ..ReplicaMoverOptions::default() };
-        Ok(ReplicaMover::new(streams.connect().await.map_err(to_fault)?, Arc::new(streams.clone()), options))
+        Ok(ReplicaMover::new(context.connect().await.map_err(to_fault)?, Arc::new(streams.clone()), options))
     }
 
     async fn reach_goals(

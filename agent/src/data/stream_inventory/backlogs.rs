@@ -22,7 +22,7 @@ impl StreamInventoryGatherer {
         if consumers.is_empty() {
             return;
         }
-        let Ok(nats) = self.connect().await else { return };
+        let Ok(nats) = self.context.connect().await else { return };
 
         let lookups = async {
             for (stream, consumer) in consumers {

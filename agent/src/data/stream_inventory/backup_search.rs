@@ -40,10 +40,10 @@ impl BackupSearch {
         if self.started.is_none()
             && self.running.is_none()
             && !missing.is_empty()
-            && let Some(trusted) = &gatherer.observed.borrow().share.trusted
+            && let Some(trusted) = &gatherer.context.observed.borrow().share.trusted
         {
             let document = Arc::clone(&trusted.document);
-            let settings = Arc::clone(&gatherer.settings);
+            let settings = Arc::clone(&gatherer.context.settings);
             self.started = Some((Instant::now(), missing.clone()));
             self.running = Some(spawn_blocking(move || {
                 let trust = BackupTrust::of(document.content());

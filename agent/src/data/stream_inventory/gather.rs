@@ -30,7 +30,8 @@ use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::config::AgentSettings;
-use crate::node::{NodeStatus, ObservedNodeState, SystemAccountEndpoint};
+use crate::context::NodeContext;
+use crate::node::NodeStatus;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::meta_log::MetaGroupLog;
 use crate::servers::ingress::{ingress_monitor_address, ingress_server_name};
@@ -61,9 +62,7 @@ const MAX_CONCURRENT_LISTINGS: usize = 32;
 /// Gathers stream inventories on request. Clones share the most recent one.
 #[derive(Debug, Clone)]
 pub struct StreamInventoryGatherer {
-    pub settings: Arc<AgentSettings>,
-    pub observed: watch::Receiver<ObservedNodeState>,
-    pub status_updates: watch::Receiver<Arc<NodeStatus>>,
+    pub(super) context: NodeContext,
     /// The callers that wait for the monitor's next inventory.
     pub(super) health_requests: watch::Sender<Vec<oneshot::Sender<StreamHealthReport>>>,
     latest: Arc<Mutex<Option<CachedInventory>>>,
@@ -88,15 +87,9 @@ struct CachedInventory {
 }
 
 impl StreamInventoryGatherer {
-    pub fn new(
-        settings: Arc<AgentSettings>,
-        observed: watch::Receiver<ObservedNodeState>,
-        status_updates: watch::Receiver<Arc<NodeStatus>>,
-    ) -> Self {
+    pub fn new(context: NodeContext) -> Self {
         Self {
-            settings,
-            observed,
-            status_updates,
+            context,
             health_requests: watch::Sender::default(),
             latest: Arc::default(),
             shared_connections: watch::Sender::new(None),
@@ -193,17 +186,17 @@ impl StreamInventoryGatherer {
         let Ok(monitor) = MonitoringClient::new(PHASE_TIMEOUT) else { return };
         let poller = Poller::new(Duration::from_secs(3), Duration::from_millis(500));
         let is_current = |details: HealthzDetails| details.errors.is_empty();
-        while !monitor.healthz_details(self.settings.listen.monitor).await.is_ok_and(is_current)
+        while !monitor.healthz_details(self.context.settings.listen.monitor).await.is_ok_and(is_current)
             && poller.pause().await
         {}
     }
 
     /// Returns the witnesses on which the meta leader could place a replica, because the engine has no placement tags.
     pub fn eligible_witnesses(&self) -> Vec<String> {
-        if EngineProperties::of(&self.settings).has_placement_tags {
+        if EngineProperties::of(&self.context.settings).has_placement_tags {
             return Vec::new();
         }
-        let observed = self.observed.borrow();
+        let observed = self.context.observed.borrow();
         let record = observed.share.cluster_record();
         let current = record.and_then(|record| record.witness.as_ref());
         let retiring = record.and_then(|record| record.leaving.as_ref()?.witness.as_ref());
@@ -247,8 +240,8 @@ impl StreamInventoryGatherer {
         // This stream exists for milliseconds, and must not be reported for having only one replica.
         inventory.streams.retain(|stream| stream.name != BOOTSTRAP_STREAM);
         inventory.nimsforest_node = {
-            let observed = self.observed.borrow();
-            observed.nimsforest.active_node(&self.settings, &observed.share)
+            let observed = self.context.observed.borrow();
+            observed.nimsforest.active_node(&self.context.settings, &observed.share)
         };
 
         if let Some(later) = &later {
@@ -282,7 +275,7 @@ impl StreamInventoryGatherer {
 
             // A consumer that a client has just deleted could make up for a missing one in those counts.
             let reader = self.connect_reader().await.ok()?;
-            let peers = self.observed.borrow().share.peers();
+            let peers = self.context.observed.borrow().share.peers();
             let mut checks = vec![reader.check_assignments(None)];
             for peer in &peers.peers {
                 checks.push(reader.check_assignments(Some(peer)));
@@ -297,7 +290,7 @@ impl StreamInventoryGatherer {
     /// Returns the name and the report of a witness, or `None` if there is no way to it.
     async fn read_witness(&self, name: &str) -> NatsResult<Option<(String, Jsz)>> {
         let reader = self.connect_reader().await?;
-        let Some(system) = self.connect_system().await? else { return Ok(None) };
+        let Some(system) = self.context.connect_system().await? else { return Ok(None) };
         if !reader.routed.contains(name) {
             return Ok(None);
         }
@@ -314,7 +307,7 @@ impl StreamInventoryGatherer {
         if !has_unknown_consumer {
             return;
         }
-        let store_dir = self.settings.engine.data_dir.clone();
+        let store_dir = self.context.settings.engine.data_dir.clone();
         let reading = tokio::task::spawn_blocking(move || MetaGroupLog::read(&store_dir));
         // Without the log, the consumers stay unknown, which errs on the side of the data.
         if let Ok(Ok(Ok(log))) = timeout(META_LOG_TIMEOUT, reading).await {
@@ -331,28 +324,6 @@ impl StreamInventoryGatherer {
         Some(self.read_servers(PHASE_TIMEOUT.saturating_sub(SECOND_READING_DELAY)).await)
     }
 
-    /// Connects to the local server with a client that reaches every account.
-    pub async fn connect(&self) -> NatsResult<NatsClient> {
-        // NimsForest listens on a random port.
-        let address = self
-            .status_updates
-            .borrow()
-            .proxy_target
-            .map_or(self.settings.listen.client, |target| target.address);
-        Ok(self.with_accounts(NatsClient::connect(address, PHASE_TIMEOUT).await?))
-    }
-
-    fn with_accounts(&self, nats: NatsClient) -> NatsClient {
-        nats.with_accounts(self.observed.borrow().share.trusted.as_ref().map(|read| read.account_logins()))
-    }
-
-    /// Connects to the system account. Returns `None` if no local server has a user in it.
-    pub async fn connect_system(&self) -> NatsResult<Option<NatsClient>> {
-        let endpoint = self.observed.borrow().cluster_member().system_account_endpoint(&self.settings);
-        let Some(SystemAccountEndpoint { address, key, .. }) = endpoint else { return Ok(None) };
-        NatsClient::connect_as(address, Some(&key), PHASE_TIMEOUT).await.map(Some)
-    }
-
     /// Returns the mover in `slot`. If there is none, connects one with `options`, and with the system account if the
     /// servers have placement tags.
     pub async fn ensure_mover<'a>(
@@ -363,17 +334,17 @@ impl StreamInventoryGatherer {
         if let Some(mover) = slot {
             return Ok(mover);
         }
-        if EngineProperties::of(&self.settings).has_placement_tags {
-            options.system = self.connect_system().await?;
+        if EngineProperties::of(&self.context.settings).has_placement_tags {
+            options.system = self.context.connect_system().await?;
         }
-        Ok(slot.insert(ReplicaMover::new(self.connect().await?, Arc::new(self.clone()), options)))
+        Ok(slot.insert(ReplicaMover::new(self.context.connect().await?, Arc::new(self.clone()), options)))
     }
 
     /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
     async fn list_streams(&self) -> NatsResult<(NatsClient, Vec<String>)> {
         let nats = match self.shared_connections() {
-            Some(shared) => self.with_accounts(shared.client),
-            None => self.connect().await?,
+            Some(shared) => self.context.with_accounts(shared.client),
+            None => self.context.connect().await?,
         };
         let names = nats.stream_names().await?;
         Ok((nats, names))
@@ -388,15 +359,15 @@ impl StreamInventoryGatherer {
         skipped: &BTreeSet<String>,
         time_limit: Duration,
     ) -> StreamServerResponses {
-        let mut peers = self.observed.borrow().share.peers().peers.clone();
+        let mut peers = self.context.observed.borrow().share.peers().peers.clone();
         peers.retain(|peer| !skipped.contains(peer.id.as_str()));
         let started_at = Instant::now();
         let reader = timeout(time_limit, self.connect_reader()).await.unwrap_or_else(|_| Err(timed_out()));
         let remaining = time_limit.saturating_sub(started_at.elapsed());
 
-        let local = (self.settings.node.to_string(), None);
+        let local = (self.context.settings.node.to_string(), None);
         let nodes = peers.iter().map(|peer| (peer.id.to_string(), Some(peer))).chain([local]);
-        let down = down_peers(&self.status_updates.borrow());
+        let down = down_peers(&self.context.status_updates.borrow());
         let mut reads = Vec::new();
         for (node, peer) in nodes {
             let reader = &reader;
@@ -427,7 +398,7 @@ impl StreamInventoryGatherer {
                     ("its machine does not answer".to_owned(), false)
                 }
                 Err(err) => {
-                    let is_local = node_id == self.settings.node.as_str();
+                    let is_local = node_id == self.context.settings.node.as_str();
                     let is_routed = responses.routed_servers.contains(&node_id);
                     (err.cause.to_string(), reader.is_err() || is_local || is_routed)
                 }
@@ -440,7 +411,7 @@ impl StreamInventoryGatherer {
     /// Asks the servers why they do not run `object`, which has the form `STREAM` or `STREAM > CONSUMER`.
     pub(super) async fn find_cause(&self, inventory: &StreamInventory, object: &str) -> Option<String> {
         let reader = within_timeout(self.connect_reader()).await.ok()?;
-        let peers = self.observed.borrow().share.peers();
+        let peers = self.context.observed.borrow().share.peers();
         let mut checks = vec![reader.check_assignments(None)];
         for peer in &peers.peers {
             if inventory.has_read(peer.id.as_str()) {
@@ -464,8 +435,13 @@ impl StreamInventoryGatherer {
         }
 
         let Ok(reader) = within_timeout(self.connect_reader()).await else { return counts };
-        let uses_global_account =
-            self.observed.borrow().share.cluster_record().is_none_or(|record| !record.has_named_accounts);
+        let uses_global_account = self
+            .context
+            .observed
+            .borrow()
+            .share
+            .cluster_record()
+            .is_none_or(|record| !record.has_named_accounts);
         for (account, count) in &mut counts {
             let account =
                 if uses_global_account && account == DEFAULT_ACCOUNT { GLOBAL_ACCOUNT } else { account };
@@ -520,15 +496,15 @@ impl StreamInventoryGatherer {
     /// Returns the `/varz` of this node's ingress server, if that responds.
     pub async fn read_ingress_varz(&self) -> Option<Value> {
         let reader = self.connect_reader().await.ok()?;
-        let name = ingress_server_name(&self.settings.node);
-        match ingress_monitor_address(&self.settings) {
+        let name = ingress_server_name(&self.context.settings.node);
+        match ingress_monitor_address(&self.context.settings) {
             Some(address) => reader.monitor.complete_varz(address).await.ok(),
             None => reader.request(reader.system.as_ref()?, &name, "VARZ", json!({})).await.ok(),
         }
     }
 
     async fn connect_reader(&self) -> NatsResult<ServerStreamReader<'_>> {
-        let settings = &*self.settings;
+        let settings = &*self.context.settings;
         let local_error = |cause: String| {
             NatsServerRequestError::new(
                 "/routez",
@@ -548,7 +524,7 @@ impl StreamInventoryGatherer {
 
         let system = match shared_system {
             None if EngineProperties::of(settings).has_system_user && !routed.is_empty() => {
-                self.connect_system().await?
+                self.context.connect_system().await?
             }
             shared => shared,
         };
@@ -562,10 +538,10 @@ impl ClusterObserver for StreamInventoryGatherer {
     }
 
     fn check_ready_for_replicas(&self) -> BoxFuture<'_, NatsResult<()>> {
-        let observed = self.observed.borrow();
+        let observed = self.context.observed.borrow();
         // Only the failover of NimsForest drops the replica of a node that is down and will return.
-        let servers = if EngineProperties::of(&self.settings).has_standby_server {
-            observed.cluster.monitor_addresses(&self.settings, &observed.share)
+        let servers = if EngineProperties::of(&self.context.settings).has_standby_server {
+            observed.cluster.monitor_addresses(&self.context.settings, &observed.share)
         } else {
             Vec::new()
         };

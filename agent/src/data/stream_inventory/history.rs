@@ -21,11 +21,6 @@ impl AgentStateFileContents for StreamHistory {
 }
 
 impl StreamInventoryGatherer {
-    /// Returns the counter of the operator's last acknowledgement of `loss`.
-    pub fn acknowledgement(&self, loss: AcknowledgedLoss) -> u64 {
-        self.observed.borrow().share.acknowledgement(loss)
-    }
-
     /// Adds `inventory` to the history, and returns a message for each rollback that it confirms.
     pub(super) async fn update_history(
         &self,
@@ -35,9 +30,9 @@ impl StreamInventoryGatherer {
         let evidence = StreamHistoryEvidence {
             message_times: self.read_message_times(history.messages_to_check(inventory)).await,
             store_generations: self.store_generations(),
-            acknowledgement: self.acknowledgement(AcknowledgedLoss::Messages),
+            acknowledgement: self.context.acknowledgement(AcknowledgedLoss::Messages),
         };
-        if let Some(document) = &self.observed.borrow().share.document {
+        if let Some(document) = &self.context.observed.borrow().share.document {
             let document = document.content();
             let latest = document.acknowledgement(AcknowledgedLoss::Planned);
             history.forget_accepted_losses(latest, |stream| document.accepted_loss_of(stream));
@@ -51,8 +46,10 @@ impl StreamInventoryGatherer {
 
     /// A node has a new store after its machine was recreated, and after `restart --accept-empty-store`.
     fn store_generations(&self) -> BTreeMap<String, String> {
-        let Some(last_read) = self.observed.borrow().share.registry.clone() else { return BTreeMap::new() };
-        let forest = &self.settings.forest;
+        let Some(last_read) = self.context.observed.borrow().share.registry.clone() else {
+            return BTreeMap::new();
+        };
+        let forest = &self.context.settings.forest;
         let generations = last_read.registry.entries(forest).into_iter().map(|entry| {
             let emptied = entry.store_reset_at().unwrap_or_default();
             (entry.id.clone(), format!("{}/{emptied}", entry.instance().unwrap_or_default()))
@@ -67,7 +64,7 @@ impl StreamInventoryGatherer {
         }
 
         let read = async {
-            let Ok(nats) = self.connect().await else { return };
+            let Ok(nats) = self.context.connect().await else { return };
             for (stream, seq) in messages {
                 let time =
                     match nats.stream_request("STREAM.MSG.GET", stream, None, &json!({"seq": seq})).await {

@@ -76,9 +76,9 @@ impl StreamChangeIndicators {
             is_monitoring_node: is_serving && (rank < MONITORING_NODES || monitor.has_rollback()),
             is_first_node: rank == 0,
             routed_peers,
-            is_command_running: monitor.gatherer.observed.borrow().share.is_command_running(),
+            is_command_running: monitor.gatherer.context.observed.borrow().share.is_command_running(),
             acknowledgements: [AcknowledgedLoss::Messages, AcknowledgedLoss::Planned]
-                .map(|loss| monitor.gatherer.acknowledgement(loss)),
+                .map(|loss| monitor.gatherer.context.acknowledgement(loss)),
             meta_leader: node_status.cluster.leader.clone(),
             local_streams: usage.map(|usage| usage.streams),
             store_pressure: usage
@@ -121,7 +121,7 @@ impl StreamMonitor {
         self.history.save();
 
         // A suspended NimsForest is not expected to have consumers.
-        if self.gatherer.observed.borrow().share.suspends_nimsforest() {
+        if self.gatherer.context.observed.borrow().share.suspends_nimsforest() {
             inventory.nimsforest_node = None;
         }
 
@@ -129,7 +129,7 @@ impl StreamMonitor {
         let is_self_contained = settings.all(|settings| settings.external_origins.is_empty());
         self.idle_interval = if is_self_contained { IDLE_GATHER_INTERVAL } else { EXTERNAL_ORIGIN_INTERVAL };
 
-        let node_status = Arc::clone(&self.gatherer.status_updates.borrow());
+        let node_status = Arc::clone(&self.gatherer.context.status_updates.borrow());
         let spec = node_status.authorized_spec();
         if inventory.listing_error.is_none() {
             self.drift = spec.map(|spec| find_drift(spec, &inventory, &responses)).unwrap_or_default();
@@ -155,7 +155,7 @@ impl StreamMonitor {
             backups,
             rollbacks: self.history.value.rollbacks.clone(),
             backlogs: self.backlogs.value.stuck(),
-            is_command_running: self.gatherer.observed.borrow().share.is_command_running(),
+            is_command_running: self.gatherer.context.observed.borrow().share.is_command_running(),
             time: Timestamp::now(),
         };
         let mut report = self.tracker.observe(&inventory, &inputs, Instant::now());
@@ -214,12 +214,12 @@ pub async fn run_stream_monitor(
         drift: Vec::new(),
         backups: BackupSearch::default(),
         idle_interval: IDLE_GATHER_INTERVAL,
-        history: PersistedValue::load(AgentStateFile::new(&gatherer.settings)).await,
-        backlogs: PersistedValue::load(AgentStateFile::new(&gatherer.settings)).await,
+        history: PersistedValue::load(AgentStateFile::new(&gatherer.context.settings)).await,
+        backlogs: PersistedValue::load(AgentStateFile::new(&gatherer.context.settings)).await,
         events,
         causes: BTreeMap::new(),
     };
-    let mut status_updates = gatherer.status_updates.clone();
+    let mut status_updates = gatherer.context.status_updates.clone();
     let mut suspects = SuspectLeaderGuard::default();
     let stalled_leaders = LeaderMover::default();
     let mut comparer = SequenceComparer::default();
@@ -264,8 +264,8 @@ pub async fn run_stream_monitor(
             }
             publish(&health, Some(report));
 
-            suspects.transfer_leadership(&gatherer).await;
-            restart_stalled(&gatherer, &stalled_leaders, stalled).await;
+            suspects.transfer_leadership(&gatherer.context).await;
+            restart_stalled(&gatherer.context, &stalled_leaders, stalled).await;
 
             sleep(MIN_REQUEST_PAUSE).await;
             let _ = timeout(

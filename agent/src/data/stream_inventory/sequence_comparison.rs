@@ -68,7 +68,7 @@ async fn compare(gatherer: StreamInventoryGatherer, streams: Vec<String>) -> Vec
         accept_data_loss: false,
         is_throttled: false,
     };
-    let Ok(nats) = gatherer.connect().await else { return streams };
+    let Ok(nats) = gatherer.context.connect().await else { return streams };
     let Ok(report) = verify_streams(nats, Arc::new(gatherer), options, |_| {}).await else { return streams };
 
     let mut failed = Vec::new();

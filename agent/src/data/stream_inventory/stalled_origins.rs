@@ -10,7 +10,7 @@ use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
 
-use super::StreamInventoryGatherer;
+use crate::context::NodeContext;
 
 /// A replicated stream that has stopped reading its origins.
 pub(super) struct StalledStream {
@@ -36,14 +36,14 @@ pub(super) fn find_stalled(inventory: &StreamInventory) -> Vec<StalledStream> {
 /// Replaces the leaders of the `stalled` streams where that is possible and safe. Health reports the others as
 /// `stream_source_stalled`. A failure ends the pass, so that timeouts cannot add up.
 pub(super) async fn restart_stalled(
-    gatherer: &StreamInventoryGatherer,
+    context: &NodeContext,
     leaders: &LeaderMover,
     stalled: Vec<StalledStream>,
 ) {
     if stalled.is_empty() {
         return;
     }
-    let Ok(nats) = gatherer.connect().await else { return };
+    let Ok(nats) = context.connect().await else { return };
     for StalledStream { stream, leader } in stalled {
         if let Err(err) = replace_leader(&nats, leaders, &stream, &leader).await {
             tracing::debug!(?stream, "failed to restart the origins of a stream: {err}");

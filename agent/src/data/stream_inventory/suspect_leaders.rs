@@ -11,7 +11,7 @@ use forest_core::streams::{ConsumerLeaderTracker, InventoryStream, LeaderTransfe
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
 
-use super::StreamInventoryGatherer;
+use crate::context::NodeContext;
 
 /// Finds the leaders that are suspect in two consecutive inventories, and replaces them.
 #[derive(Debug, Default)]
@@ -51,10 +51,10 @@ impl SuspectLeaderGuard {
     }
 
     /// Requests the transfers that the last inventory called for. One that fails is requested again after the next.
-    pub(super) async fn transfer_leadership(&mut self, gatherer: &StreamInventoryGatherer) {
+    pub(super) async fn transfer_leadership(&mut self, context: &NodeContext) {
         for (stream, successor) in std::mem::take(&mut self.transfers) {
             let transfer = async {
-                self.leaders.transfer_with_sources(&gatherer.connect().await?, &stream, &successor).await
+                self.leaders.transfer_with_sources(&context.connect().await?, &stream, &successor).await
             };
             match transfer.await {
                 Ok(TransferOutcome::Confirmed | TransferOutcome::Unconfirmed) => {
@@ -66,20 +66,20 @@ impl SuspectLeaderGuard {
             }
         }
 
-        if let Err(err) = self.transfer_consumer_leaders(gatherer).await {
+        if let Err(err) = self.transfer_consumer_leaders(context).await {
             tracing::debug!("failed to move a consumer's leader to a fuller replica: {err}");
         }
     }
 
     /// Stops at the first failure, because a timeout for each of many consumers would hold up the monitoring.
-    async fn transfer_consumer_leaders(&mut self, gatherer: &StreamInventoryGatherer) -> NatsResult<()> {
+    async fn transfer_consumer_leaders(&mut self, context: &NodeContext) -> NatsResult<()> {
         let transfers = std::mem::take(&mut self.consumer_transfers);
         self.has_new_consumer_leader = !transfers.is_empty();
         if transfers.is_empty() {
             return Ok(());
         }
 
-        let nats = gatherer.connect().await?;
+        let nats = context.connect().await?;
         for LeaderTransfer { stream, consumer, to } in transfers {
             let consumer = consumer.as_deref();
             let group = GroupName { stream: &stream, consumer };

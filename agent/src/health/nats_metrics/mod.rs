@@ -46,10 +46,11 @@ pub(super) fn is_monitoring_source(ip: IpAddr, settings: &AgentSettings, node_st
 /// Reads the servers, and returns their metrics in pieces. Each is rendered on demand, because the whole text is many
 /// times larger than its data.
 pub(super) async fn scrape(
+    settings: &AgentSettings,
     servers: &StreamInventoryGatherer,
     node_status: &NodeStatus,
 ) -> impl Iterator<Item = String> + use<> {
-    let address = servers.settings.listen.monitor;
+    let address = settings.listen.monitor;
     let monitor = MonitoringClient::new(READ_TIMEOUT).ok();
     let has_ingress = node_status.network.ingress_endpoint.is_some();
     let (engine, jsz, ingress) = tokio::join!(

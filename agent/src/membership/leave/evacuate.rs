@@ -30,6 +30,7 @@ use forest_jetstream::system;
 
 use super::assess;
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest};
 use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
@@ -81,6 +82,7 @@ struct PendingStream {
 /// The facts that hold for all rounds of one run.
 struct EvacuationContext<'a> {
     settings: &'a AgentSettings,
+    node: &'a NodeContext,
     gatherer: &'a StreamInventoryGatherer,
     /// Number of nodes that remain.
     remaining: usize,
@@ -140,15 +142,15 @@ struct EvacuationAttempt {
 /// Moves streams off a leaving node, and keeps its progress between reconciler runs.
 #[derive(Debug)]
 pub struct StreamEvacuator {
-    gatherer: Option<StreamInventoryGatherer>,
+    daemon: Option<(NodeContext, StreamInventoryGatherer)>,
     cached_client: CachedNatsClient,
     attempt: EvacuationAttempt,
 }
 
 impl StreamEvacuator {
-    /// Creates an evacuator. Without a `gatherer`, as in a command that only checks, it cannot run.
-    pub fn new(gatherer: Option<StreamInventoryGatherer>) -> Self {
-        Self { gatherer, cached_client: CachedNatsClient::default(), attempt: EvacuationAttempt::default() }
+    /// Creates an evacuator. Without the services of a `daemon`, as in a command that only checks, it cannot run.
+    pub fn new(daemon: Option<(NodeContext, StreamInventoryGatherer)>) -> Self {
+        Self { daemon, cached_client: CachedNatsClient::default(), attempt: EvacuationAttempt::default() }
     }
 
     /// Forgets the failures and timers of an earlier attempt to leave.
@@ -173,8 +175,8 @@ impl StreamEvacuator {
             return Ok(StreamEvacuationProgress::Complete);
         }
 
-        let gatherer =
-            self.gatherer.clone().ok_or_else(|| leave_fault("only the daemon can evacuate a node"))?;
+        let (node_context, gatherer) =
+            self.daemon.clone().ok_or_else(|| leave_fault("only the daemon can evacuate a node"))?;
         let node = settings.node.as_str();
         if let Err(fault) = self.check_prerequisites(settings, observed, remaining).await {
             self.attempt.mover = None;
@@ -190,7 +192,12 @@ impl StreamEvacuator {
             ));
         }
 
-        let context = EvacuationContext { settings, gatherer: &gatherer, remaining: remaining.len() };
+        let context = EvacuationContext {
+            settings,
+            node: &node_context,
+            gatherer: &gatherer,
+            remaining: remaining.len(),
+        };
         let poller = Poller::new(APPLY_TIMEOUT, POLL_INTERVAL);
         loop {
             let inventory = gatherer.gather_with_witness().await;
@@ -302,7 +309,8 @@ impl StreamEvacuator {
 
     /// Returns the names of all streams, or `None` if the server cannot be queried.
     pub async fn stream_names(&self) -> Option<Vec<String>> {
-        self.gatherer.as_ref()?.connect().await.ok()?.stream_names().await.ok()
+        let (context, _) = self.daemon.as_ref()?;
+        context.connect().await.ok()?.stream_names().await.ok()
     }
 }
 
@@ -393,7 +401,7 @@ impl EvacuationAttempt {
         }
 
         // NimsForest's streams lose replicas only while it is stopped, so a subscriber now belongs to its next run.
-        let Ok(nats) = context.gatherer.connect().await else { return true };
+        let Ok(nats) = context.node.connect().await else { return true };
         !nats.consumer_info(HUMUS, DECOMPOSER).await.is_ok_and(|info| info.push_bound)
     }
 

@@ -93,7 +93,7 @@ impl EngineReconcileStep {
     async fn prepare_restart(&self) {
         if let Some(restarts) = &self.restarts {
             restarts.prepare_unattended().await;
-            output_leaders::hand_over_before_stop(&self.settings, &restarts.streams.observed).await;
+            output_leaders::hand_over_before_stop(&self.settings, &restarts.context.observed).await;
         }
     }
 

@@ -17,6 +17,7 @@ use jiff::Timestamp;
 use tokio::sync::Mutex;
 
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::host::blocking::run_blocking;
 use crate::host::opened_share::OpenedShare;
@@ -77,9 +78,9 @@ struct PlannedNodeLeaveAction {
 }
 
 impl NodeLeaveReconcileStep {
-    /// Creates the reconcile step that handles nodes leaving the forest. A step that only checks needs no `streams`.
+    /// Creates the reconcile step that handles nodes leaving the forest. A step that only checks needs no `daemon`.
     #[must_use]
-    pub fn new(share_client: &ShareClient, streams: Option<StreamInventoryGatherer>) -> Self {
+    pub fn new(share_client: &ShareClient, daemon: Option<(NodeContext, StreamInventoryGatherer)>) -> Self {
         Self {
             settings: Arc::clone(&share_client.settings),
             share_client: share_client.clone(),
@@ -87,7 +88,7 @@ impl NodeLeaveReconcileStep {
             request_file: LeaveRequestFile::new(&share_client.settings),
             client: Arc::default(),
             remover: PeerRemover::default(),
-            evacuator: Arc::new(Mutex::new(StreamEvacuator::new(streams))),
+            evacuator: Arc::new(Mutex::new(StreamEvacuator::new(daemon))),
             evacuation_status: Arc::default(),
             quorum_short_since: Arc::default(),
         }

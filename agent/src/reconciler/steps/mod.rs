@@ -100,6 +100,7 @@ pub fn build_steps(
         (NodeAddressSelectionStep::one_shot(settings, cached.as_deref()), binaries.assume_share_mounted())
     };
 
+    let context = restarts.as_ref().map(|restarts| restarts.context.clone());
     let streams = restarts.as_ref().map(|restarts| restarts.streams.clone());
     let share_client = ShareClient::new(Arc::clone(settings), timeouts);
     let auxiliary_binary = AuxiliaryServerBinary::new(settings, settings.auxiliary_binary());
@@ -113,7 +114,7 @@ pub fn build_steps(
     );
     let engine = EngineReconcileStep::new(&share_client, standby_binary, supervisor_tx, versions, restarts);
     let ingress = IngressServerReconcileStep::new(&share_client, auxiliary_binary, supervisor_tx, versions);
-    let leave = NodeLeaveReconcileStep::new(&share_client, streams);
+    let leave = NodeLeaveReconcileStep::new(&share_client, context.zip(streams));
     let firewall =
         FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
 

@@ -47,6 +47,8 @@ mod tests {
         assert!(run(&path, false).is_ok());
 
         std::fs::write(&path, "").unwrap();
-        assert!(run(&path, false).is_err_and(|failure| failure.reason == Reason::StateDir));
+        assert!(
+            run(&path, false).is_err_and(|failure| failure.reported.reason.known() == Some(Reason::StateDir))
+        );
     }
 }

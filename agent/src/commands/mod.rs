@@ -268,7 +268,7 @@ fn require_readable_state(state_dir: &Path) -> Result<(), AgentCliCommandError> 
 /// Prints the error of a failed command, and returns the exit code.
 fn report_result(result: CommandResult, cli: &AgentCli) -> ExitCode {
     let code = result.unwrap_or_else(|failure| {
-        let error = failure.to_reported();
+        let error = failure.reported;
         if cli.common.json {
             print_json(&ErrorOutput { error: error.clone() });
         }
@@ -303,37 +303,31 @@ fn print_completions(shell: Shell, json: bool) -> ExitCode {
 /// A command's error, with its exit code and a stable reason code.
 #[derive(Debug)]
 struct AgentCliCommandError {
-    message: String,
-    next: Option<String>,
-    damaged_file: Option<String>,
-    reason: Reason,
+    reported: ReportedError,
     exit_code: u8,
 }
 
 impl AgentCliCommandError {
     /// Creates an error without a next step. The message of an [`anyhow::Error`] includes its causes.
     fn new(reason: Reason, message: impl Display) -> Self {
-        let exit_code = if reason == Reason::Usage { 2 } else { 1 };
-        Self { message: format!("{message:#}"), next: None, damaged_file: None, reason, exit_code }
+        ReportedError::new(reason, format!("{message:#}")).into()
     }
 
     fn with_next(mut self, step: impl Into<String>) -> Self {
-        self.next = Some(step.into());
+        self.reported.next = Some(step.into());
         self
-    }
-
-    fn to_reported(&self) -> ReportedError {
-        ReportedError {
-            reason: self.reason.into(),
-            message: self.message.clone(),
-            next: self.next.clone(),
-            damaged_file: self.damaged_file.clone(),
-        }
     }
 
     fn with_exit_code(mut self, exit_code: u8) -> Self {
         self.exit_code = exit_code;
         self
+    }
+}
+
+impl From<ReportedError> for AgentCliCommandError {
+    fn from(reported: ReportedError) -> Self {
+        let exit_code = if reported.reason.known() == Some(Reason::Usage) { 2 } else { 1 };
+        Self { reported, exit_code }
     }
 }
 
@@ -345,8 +339,7 @@ impl From<ConfigError> for AgentCliCommandError {
 
 impl From<Fault> for AgentCliCommandError {
     fn from(fault: Fault) -> Self {
-        let error = Self::new(fault.reason, &fault.message).with_next(fault.remedy());
-        Self { damaged_file: fault.damaged_file, ..error }
+        fault.to_reported().into()
     }
 }
 

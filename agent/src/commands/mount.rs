@@ -77,6 +77,7 @@ fn mount(
         Some(cached) => cached_step.insert(cached),
         None => cached_step.insert((share.clone(), ShareMountStep::new(share))),
     };
-    let probe = block_on(step.apply()).map_err(|err| Fault::new(Reason::ShareMountFailed, err.message))??;
+    let probe = block_on(step.apply())
+        .map_err(|err| Fault::new(Reason::ShareMountFailed, err.reported.message))??;
     Ok(probe.describe())
 }

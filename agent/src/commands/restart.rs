@@ -71,7 +71,7 @@ pub(super) fn accept_empty_store(
     if let Err(error) = repair_copied_replicas(settings) {
         print_diagnostic(&format!(
             "the copied replicas of interest streams may lack messages: {}",
-            error.message
+            error.reported.message
         ));
         print_diagnostic("run `forest-agent verify --repair`");
         return Ok(ExitCode::FAILURE);

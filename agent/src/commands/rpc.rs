@@ -35,7 +35,7 @@ use crate::share;
 pub(super) fn run(config: &Path, environment: &ProcessEnv) -> ExitCode {
     output::send_diagnostics_to_rpc_caller();
     let Err(failure) = serve(config, environment) else { return ExitCode::SUCCESS };
-    RpcCaller::notify(&RpcMessage::Error(failure.to_reported()));
+    RpcCaller::notify(&RpcMessage::Error(failure.reported.clone()));
     ExitCode::from(failure.exit_code)
 }
 
@@ -188,7 +188,7 @@ fn deliver_document(
     let version = share::deliver_document(settings, file)?;
     match wake_daemon(settings) {
         // A stopped agent reads the document when it starts.
-        Err(err) if err.reason != Reason::NoAgent => Err(err),
+        Err(err) if err.reported.reason.known() != Some(Reason::NoAgent) => Err(err),
         _ => Ok(version),
     }
 }

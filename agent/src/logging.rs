@@ -1,6 +1,7 @@
 //! Logging setup. The agent logs to journald under systemd and to stderr otherwise.
 
 mod journal;
+pub mod tasks;
 
 use std::fs;
 use std::io::{IsTerminal, StderrLock};

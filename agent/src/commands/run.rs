@@ -202,7 +202,10 @@ async fn serve(
     services.start_event_log();
 
     // The recovery from a panic in any task or thread.
-    services.spawn(reload_after_panic(Arc::clone(&settings), panics.clone(), weak_signal_tx.clone()));
+    services.spawn(
+        "panic-reload",
+        reload_after_panic(Arc::clone(&settings), panics.clone(), weak_signal_tx.clone()),
+    );
 
     // The servers, and the proxies that hold their ports.
     let versions = BinaryVersionCache::default();
@@ -234,19 +237,22 @@ async fn serve(
 
     // The control socket, through which commands reach the daemon.
     let full_disk_overrides = Arc::new(Notify::new());
-    services.spawn(control::serve(DaemonHandles {
-        settings: Arc::clone(&settings),
-        process_id: forest_host::instance_id::process_instance_id(),
-        status_updates: outputs.status_updates.subscribe(),
-        observed: outputs.observed.subscribe(),
-        reconcile_requests: Arc::clone(&reconcile_requests),
-        full_disk_overrides: Arc::clone(&full_disk_overrides),
-        signal_requests: weak_signal_tx,
-        share_client: share_client.clone(),
-        forest_health,
-        streams: restarts.streams.clone(),
-        restarts,
-    }));
+    services.spawn(
+        "control-socket",
+        control::serve(DaemonHandles {
+            settings: Arc::clone(&settings),
+            process_id: forest_host::instance_id::process_instance_id(),
+            status_updates: outputs.status_updates.subscribe(),
+            observed: outputs.observed.subscribe(),
+            reconcile_requests: Arc::clone(&reconcile_requests),
+            full_disk_overrides: Arc::clone(&full_disk_overrides),
+            signal_requests: weak_signal_tx,
+            share_client: share_client.clone(),
+            forest_health,
+            streams: restarts.streams.clone(),
+            restarts,
+        }),
+    );
 
     // The reconciler.
     let reload_check = reload_check(common.config.clone(), environment.executable.clone());

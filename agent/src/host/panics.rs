@@ -18,6 +18,7 @@ use tokio::task::spawn_blocking;
 
 use super::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::config::AgentSettings;
+use crate::logging::tasks;
 
 /// Delay of the reload after a first panic. It is short enough for NimsForest's leader lease to outlast it.
 const INITIAL_RELOAD_DELAY: Duration = Duration::from_secs(1);
@@ -35,7 +36,9 @@ pub fn watch_panics() -> PanicReceiver {
     std::panic::set_hook(Box::new(move |panic| {
         // The panic's own message may quote any data, so only the log gets it.
         let location = panic.location().map_or_else(|| "an unknown place".to_owned(), ToString::to_string);
-        let fault = Fault::new(Reason::AgentPanicked, format!("a task of the agent panicked at {location}"));
+        let task =
+            tasks::current_name().map_or_else(|| "a task".to_owned(), |name| format!("the task {name}"));
+        let fault = Fault::new(Reason::AgentPanicked, format!("{task} of the agent panicked at {location}"));
         tracing::error!(
             reason = fault.reason.code(),
             thread = std::thread::current().name(),

@@ -70,7 +70,11 @@ impl<S: Subscriber + for<'span> LookupSpan<'span>> Layer<S> for JournalLayer {
             return;
         }
 
-        let message = text.message_with_fields();
+        // `journalctl` hides the fields of spans, as it does all others.
+        let mut message = text.message_with_fields();
+        if let Some(task) = super::tasks::current_name() {
+            let _ = write!(message, " task={task}");
+        }
         let value_of = |field: Field| {
             let value = if field.name() == "message" { &message } else { text.field(field.name())? };
             Some(value as &dyn Value)

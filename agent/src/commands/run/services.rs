@@ -20,6 +20,7 @@ use crate::data::stream_inventory::{StreamInventoryGatherer, run_stream_monitor}
 use crate::health::fanout::NatsHealthReportExchange;
 use crate::health::notifier::Notifier;
 use crate::health::{self, TlsAcceptorCache};
+use crate::logging::tasks;
 use crate::membership::client_gate::run_client_gate;
 use crate::membership::first_joins::expedite_first_joins;
 use crate::membership::gate::NodeGate;
@@ -85,9 +86,18 @@ impl Services {
         (services, event_rx)
     }
 
-    /// Runs `task` until it returns or the services stop.
-    pub(super) fn spawn<T: 'static>(&mut self, task: impl Future<Output = T> + Send + 'static) {
-        self.tasks.spawn(task.map(drop));
+    /// Runs `task` until it returns or the services stop. Its log entries and panics show its `name`.
+    pub(super) fn spawn<T: 'static>(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = T> + Send + 'static,
+    ) {
+        self.tasks.spawn(tasks::named(name, task.map(drop)));
+    }
+
+    /// Runs a `task` that returns by itself once `stop` is cancelled.
+    fn spawn_graceful(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.graceful_tasks.spawn(tasks::named(name, task));
     }
 
     /// Starts to persist the node's events.
@@ -95,7 +105,7 @@ impl Services {
         let state_dir = self.context.settings.state_dir.clone();
         let writer =
             event_log::run_event_writer(state_dir, self.context.status_updates.clone(), self.stop.clone());
-        self.graceful_tasks.spawn(writer);
+        self.spawn_graceful("event-log", writer);
     }
 
     /// Starts the webhook service, and the client proxy unless the engine listens on `listen.client` itself.
@@ -103,7 +113,7 @@ impl Services {
         &mut self,
         ports: &ApplicationPorts,
     ) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
-        self.spawn(ports.clone().close_unclaimed());
+        self.spawn("unclaimed-ports", ports.clone().close_unclaimed());
 
         let webhooks = WebhookService {
             ports: ports.clone(),
@@ -111,7 +121,7 @@ impl Services {
             observed: self.context.observed.clone(),
             status_updates: self.context.status_updates.clone(),
         };
-        self.spawn(webhooks.run());
+        self.spawn("webhooks", webhooks.run());
 
         if EngineProperties::of(&self.context.settings).has_fixed_client_port {
             return Ok(None);
@@ -130,25 +140,30 @@ impl Services {
         proxy: Option<&NimsforestClientTcpProxy>,
         digests: watch::Sender<BinaryDigests>,
     ) -> mpsc::Receiver<ProberReport> {
-        self.spawn(publish_digests(
-            Arc::clone(&self.context.settings),
-            self.context.observed.clone(),
-            digests,
-        ));
+        self.spawn(
+            "binary-digests",
+            publish_digests(Arc::clone(&self.context.settings), self.context.observed.clone(), digests),
+        );
 
         let (stream_health_tx, stream_health) = watch::channel(None);
-        self.spawn(run_stream_monitor(self.streams.clone(), stream_health_tx, self.events.clone()));
+        self.spawn(
+            "stream-monitor",
+            run_stream_monitor(self.streams.clone(), stream_health_tx, self.events.clone()),
+        );
 
         let (report_tx, reports) = mpsc::channel(4);
-        self.spawn(probe::run(
-            Arc::clone(&self.context.settings),
-            outputs.engine_pid.subscribe(),
-            children.engine.status(),
-            self.context.observed.clone(),
-            report_tx,
-            proxy.map(NimsforestClientTcpProxy::listen_error),
-            (self.streams.clone(), stream_health),
-        ));
+        self.spawn(
+            "prober",
+            probe::run(
+                Arc::clone(&self.context.settings),
+                outputs.engine_pid.subscribe(),
+                children.engine.status(),
+                self.context.observed.clone(),
+                report_tx,
+                proxy.map(NimsforestClientTcpProxy::listen_error),
+                (self.streams.clone(), stream_health),
+            ),
+        );
         reports
     }
 
@@ -162,13 +177,16 @@ impl Services {
             self.context.observed.clone(),
             self.context.status_updates.clone(),
         );
-        self.spawn(exchange.clone().serve_requests());
+        self.spawn("health-exchange", exchange.clone().serve_requests());
         let exchange = Arc::new(exchange);
 
         let router =
             health::router(self.context.clone(), exchange.clone(), self.streams.clone(), ports.evictions());
         let tls = health_port_tls(&self.context.settings, self.context.observed.clone());
-        self.spawn(health::serve(self.context.settings.listen.health, router, tls, ports.evictions()));
+        self.spawn(
+            "health-port",
+            health::serve(self.context.settings.listen.health, router, tls, ports.evictions()),
+        );
         exchange
     }
 
@@ -189,7 +207,7 @@ impl Services {
             events: self.events.clone(),
             stop: self.stop.clone(),
         };
-        self.graceful_tasks.spawn(scheduler.run());
+        self.spawn_graceful("scheduler", scheduler.run());
 
         let notifier = Notifier {
             settings: Arc::clone(&self.context.settings),
@@ -197,7 +215,7 @@ impl Services {
             status_updates: self.context.status_updates.clone(),
             status,
         };
-        self.spawn(notifier.run());
+        self.spawn("notifier", notifier.run());
     }
 
     /// Starts to keep the automatic certificate current. The stored one is available when this returns.
@@ -215,7 +233,7 @@ impl Services {
             reconcile_requests: Arc::clone(reconcile_requests),
         };
         service.restore_certificate();
-        self.spawn(service.run());
+        self.spawn("acme", service.run());
     }
 
     /// Starts the tasks that help servers to join and to restart, and that restore replica counts afterwards.
@@ -225,25 +243,34 @@ impl Services {
         reconcile_requests: &Arc<Notify>,
         pending_gate: watch::Sender<PendingGate>,
     ) -> PlannedRestartCoordinator {
-        self.spawn(run_client_gate(Arc::clone(&self.context.settings), self.context.observed.clone()));
-        self.spawn(expedite_first_joins(Arc::clone(&self.context.settings), self.context.observed.clone()));
-        self.spawn(fetch_documents_from_peers(
-            Arc::clone(&self.context.settings),
-            self.context.observed.clone(),
-            self.context.status_updates.clone(),
-            Arc::clone(reconcile_requests),
-        ));
+        self.spawn(
+            "client-gate",
+            run_client_gate(Arc::clone(&self.context.settings), self.context.observed.clone()),
+        );
+        self.spawn(
+            "first-joins",
+            expedite_first_joins(Arc::clone(&self.context.settings), self.context.observed.clone()),
+        );
+        self.spawn(
+            "peer-documents",
+            fetch_documents_from_peers(
+                Arc::clone(&self.context.settings),
+                self.context.observed.clone(),
+                self.context.status_updates.clone(),
+                Arc::clone(reconcile_requests),
+            ),
+        );
 
         let restorer = ReplicaCountRestorer {
             context: self.context.clone(),
             gatherer: self.streams.clone(),
             events: self.events.clone(),
         };
-        self.spawn(restorer.run());
+        self.spawn("replica-restore", restorer.run());
 
         let gate =
             NodeGate::load(self.context.clone(), self.streams.clone(), forest_health.clone(), pending_gate);
-        self.spawn(gate.clone().run());
+        self.spawn("node-gate", gate.clone().run());
         PlannedRestartCoordinator { context: self.context.clone(), streams: self.streams.clone(), gate }
     }
 
@@ -257,37 +284,45 @@ impl Services {
         restarts: &PlannedRestartCoordinator,
         status: watch::Sender<NimsforestFailoverStatus>,
     ) -> Option<LeaseFence> {
-        self.spawn(relay::run_relay(
-            Arc::clone(&self.context.settings),
-            self.context.observed.clone(),
-            self.context.status_updates.clone(),
-        ));
-        self.spawn(run_store_sync(Arc::clone(&self.context.settings), self.context.observed.clone()));
+        self.spawn(
+            "held-relay",
+            relay::run_relay(
+                Arc::clone(&self.context.settings),
+                self.context.observed.clone(),
+                self.context.status_updates.clone(),
+            ),
+        );
+        self.spawn(
+            "store-sync",
+            run_store_sync(Arc::clone(&self.context.settings), self.context.observed.clone()),
+        );
 
         if !EngineProperties::of(&self.context.settings).has_standby_server {
             return None;
         }
 
         let work = self.context.observed.borrow().nimsforest.work.clone();
-        self.spawn(lost_work::follow_work(children.engine.status(), work.clone()));
-        self.graceful_tasks.spawn(lost_work::keep_warning(
-            Arc::clone(&self.context.settings),
-            work,
-            self.stop.clone(),
-        ));
+        self.spawn("lost-work", lost_work::follow_work(children.engine.status(), work.clone()));
+        self.spawn_graceful(
+            "lost-work-warning",
+            lost_work::keep_warning(Arc::clone(&self.context.settings), work, self.stop.clone()),
+        );
 
         let keeper = Arc::new(LeaderLeaseKeeper::load(&self.context.settings));
         let fence =
             LeaseFence::start(keeper.subscribe(), self.context.observed.clone(), supervisor_tx.clone());
-        self.spawn(controller::run_failover_controller(
-            keeper,
-            self.context.observed.clone(),
-            supervisor_tx.clone(),
-            status,
-            handover.clone(),
-            restarts.clone(),
-            self.events.clone(),
-        ));
+        self.spawn(
+            "failover",
+            controller::run_failover_controller(
+                keeper,
+                self.context.observed.clone(),
+                supervisor_tx.clone(),
+                status,
+                handover.clone(),
+                restarts.clone(),
+                self.events.clone(),
+            ),
+        );
         Some(fence)
     }
 

@@ -16,7 +16,9 @@ use crate::node::ObservedNodeState;
 use crate::reconciler::state_machine::{
     ReconcileAction, ReconcileEvent, ReconcileStateMachine, ReconcileStepState,
 };
-use crate::reconciler::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::reconciler::steps::{
+    OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus, StepRequest,
+};
 
 /// Timeout of a reconcile step's check. It ensures that a pass ends, and exceeds every check's own timeouts except that
 /// of a binary's `--version`, which continues on its thread and leaves its result for a later check.
@@ -80,6 +82,32 @@ impl ReconcileStepRunner {
     /// Checks one step without waiting for a pass, and applies it if it has drifted. The step must have no dependencies.
     pub(super) fn request_check(&mut self, name: ReconcileStepName, observed: &ObservedNodeState) {
         self.advance(ReconcileEvent::CheckRequested(name), observed);
+    }
+
+    /// Returns what each step needs now that the observed state has changed from `before` to `after`.
+    pub(super) fn requests_after_change(
+        &self,
+        before: &ObservedNodeState,
+        after: &ObservedNodeState,
+    ) -> Vec<(ReconcileStepName, StepRequest)> {
+        let mut requests = Vec::new();
+        for (name, step) in &self.steps {
+            requests.extend(
+                step.requests_after_change(before, after).into_iter().map(|request| (*name, request)),
+            );
+        }
+        requests
+    }
+
+    /// Returns what the step `name` needs after its apply.
+    pub(super) fn requests_after_apply(
+        &self,
+        name: ReconcileStepName,
+        observed: &ObservedNodeState,
+        has_succeeded: bool,
+    ) -> Vec<StepRequest> {
+        let step = self.steps.iter().find(|(other, _)| *other == name);
+        step.map(|(_, step)| step.requests_after_apply(observed, has_succeeded)).unwrap_or_default()
     }
 
     /// Lets the next check that finds drift apply the step, regardless of earlier failures.

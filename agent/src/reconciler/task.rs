@@ -30,14 +30,13 @@ use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork};
 use crate::reconciler::server_monitor::{RunningServerMonitor, StoreDirectory};
 use crate::reconciler::shutdown::ShutdownRequests;
 use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
-use crate::reconciler::steps::{OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
+use crate::reconciler::steps::{
+    OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus, StepRequest,
+};
 use crate::reconciler::systemd::SystemdNotifier;
 use crate::reconciler::timers::{HEARTBEAT_INTERVAL, ReconcilerTimers};
 use crate::servers::engine::configured_engine;
 use crate::servers::ingress::drain::drain_clients;
-
-/// The steps that lock a revoked node out. They do not wait for a pass, which may hang on the share.
-const LOCKOUT_STEPS: [ReconcileStepName; 2] = [ReconcileStepName::Certificates, ReconcileStepName::Firewall];
 
 /// The channels on which the rest of the agent notifies the reconciler.
 pub struct ReconcilerInbox {
@@ -207,15 +206,12 @@ impl Reconciler {
                 if self.steps.machine().is_in_pass() { Publish::Later } else { Publish::Now }
             }
             FinishedStepJob::Applied(name, result, duration) => {
-                self.publisher.record_apply(name, result.is_ok(), duration);
-                // The crashes of an ingress server with a previous configuration are no reason to back off.
-                if name == ReconcileStepName::Ingress && result.is_ok() {
-                    self.children.ingress.retry_now();
-                }
-
+                let has_succeeded = result.is_ok();
+                self.publisher.record_apply(name, has_succeeded, duration);
                 self.steps.record_apply(name, result, &self.observed);
-                if LOCKOUT_STEPS.contains(&name) && self.observed.applied_document().is_none() {
-                    self.steps.request_check(name, &self.observed);
+
+                for request in self.steps.requests_after_apply(name, &self.observed, has_succeeded) {
+                    self.handle_step_request(name, request);
                 }
                 Publish::Now
             }
@@ -368,39 +364,19 @@ impl Reconciler {
     }
 
     fn handle_checked(&mut self, name: ReconcileStepName, outcome: ReconcileStepCheckOutcome) {
-        let binary = self.observed.engine.binary_identity;
-        let config_counter = self.observed.written_config_counter;
-        let addresses = self.observed.network.addresses.clone();
-        let document = self.observed.share.document_version();
-        let were_ports_filtered = self.observed.network.firewall_start_blocker.is_none();
-
+        let before = self.observed.clone();
         for update in outcome.updates {
             self.observed.apply_update(update);
         }
-
-        if were_ports_filtered && self.observed.network.firewall_start_blocker.is_some() {
-            // Earlier failures, such as those of ufw, are no reason to leave the ports open.
-            self.steps.reset_backoff(ReconcileStepName::Firewall);
-        }
-        if document.is_some() && self.observed.share.document_version() != document {
-            for step in LOCKOUT_STEPS {
-                self.steps.reset_backoff(step);
-                self.steps.request_check(step, &self.observed);
-            }
-        }
-        if self.observed.network.addresses != addresses {
-            // The node's registry entry must be updated.
-            self.steps.require_share_read();
+        for (step, request) in self.steps.requests_after_change(&before, &self.observed) {
+            self.handle_step_request(step, request);
         }
 
-        // The crashes of a previous binary or configuration, or on a missing store, are no reason to back off any longer.
-        let has_config_changed =
-            config_counter.is_some() && self.observed.written_config_counter != config_counter;
-        let has_binary_changed = binary.is_some() && self.observed.engine.binary_identity != binary;
+        // The crashes on a missing store are no reason to back off any longer.
         let has_store_returned = name == ReconcileStepName::DataDir
             && matches!(outcome.result, Ok(ReconcileStepSyncStatus::InSync(_)))
             && self.diagnoser.has_reason(&[Reason::StoreMissing, Reason::StoreMismatch]);
-        if has_binary_changed || has_config_changed || has_store_returned {
+        if has_store_returned {
             self.children.engine.retry_now();
         }
 
@@ -413,6 +389,15 @@ impl Reconciler {
         }
         self.publisher.publish_observed(&self.observed);
         self.steps.record_check(name, outcome.result, &self.observed);
+    }
+
+    fn handle_step_request(&mut self, step: ReconcileStepName, request: StepRequest) {
+        match request {
+            StepRequest::ResetBackoff => self.steps.reset_backoff(step),
+            StepRequest::Check => self.steps.request_check(step, &self.observed),
+            StepRequest::ReadShare => self.steps.require_share_read(),
+            StepRequest::RetryServer(server) => self.children.get(server).retry_now(),
+        }
     }
 
     /// Stops the engine if the node was removed on purpose, regardless of the state of the other reconcile steps.

@@ -14,6 +14,7 @@ use forest_core::spec::server_config::ConfiguredServer;
 use futures::future::join_all;
 use jiff::Timestamp;
 
+use super::step::{StepRequest, lock_out_after_apply, lock_out_after_change};
 use crate::config::AgentSettings;
 use crate::host::blocking::run_blocking;
 use crate::host::state_file::AgentStateFile;
@@ -180,6 +181,14 @@ impl ReconcileStep for CertificatesReconcileStep {
         let reloads = join_all(observed.pids.into_iter().filter_map(reload));
         reloads.await.into_iter().collect::<Result<(), _>>()?;
         Ok("updated the servers' certificate and trusted keys".to_owned())
+    }
+
+    fn after_change(before: &ObservedNodeState, after: &ObservedNodeState) -> Vec<StepRequest> {
+        lock_out_after_change(before, after)
+    }
+
+    fn after_apply(observed: &ObservedNodeState, _: bool) -> Vec<StepRequest> {
+        lock_out_after_apply(observed)
     }
 }
 

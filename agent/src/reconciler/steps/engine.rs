@@ -12,6 +12,7 @@ use self::action::EngineProcessAction;
 use self::decide::{EngineFactToPersist, EngineReconcileState, decide};
 use self::desired::DesiredEngine;
 use self::store_options::RunningEngineStore;
+use super::StepRequest;
 use super::binaries::auxiliary::AuxiliaryServerBinary;
 use crate::config::AgentSettings;
 use crate::host::blocking::run_blocking;
@@ -221,5 +222,17 @@ impl ReconcileStep for EngineReconcileStep {
 
     async fn apply(self, observed: ObservedClusterMember) -> Result<String, Fault> {
         self.run_apply(observed).await
+    }
+
+    fn after_change(before: &ObservedNodeState, after: &ObservedNodeState) -> Vec<StepRequest> {
+        let (config, binary) = (before.written_config_counter, before.engine.binary_identity);
+        let has_config_changed = config.is_some() && after.written_config_counter != config;
+        let has_binary_changed = binary.is_some() && after.engine.binary_identity != binary;
+
+        // The crashes of a previous binary or configuration are no reason to back off any longer.
+        if has_config_changed || has_binary_changed {
+            return vec![StepRequest::RetryServer(ChildProcessName::Engine)];
+        }
+        Vec::new()
     }
 }

@@ -12,6 +12,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_host::service_user::read_passwd;
 
+use super::step::{StepRequest, lock_out_after_apply, lock_out_after_change};
 use crate::config::AgentSettings;
 use crate::firewall::local_users::LocalUserPolicy;
 use crate::firewall::policy::FirewallPolicy;
@@ -299,6 +300,19 @@ impl ReconcileStep for FirewallReconcileStep {
                 Ok(format!("removed the firewall rules installed as {}", self.sync.tag()))
             }
         }
+    }
+
+    fn after_change(before: &ObservedNodeState, after: &ObservedNodeState) -> Vec<StepRequest> {
+        let mut requests = lock_out_after_change(before, after);
+        // Earlier failures, such as those of ufw, are no reason to leave the ports open.
+        if before.network.firewall_start_blocker.is_none() && after.network.firewall_start_blocker.is_some() {
+            requests.push(StepRequest::ResetBackoff);
+        }
+        requests
+    }
+
+    fn after_apply(observed: &ObservedNodeState, _: bool) -> Vec<StepRequest> {
+        lock_out_after_apply(observed)
     }
 }
 

@@ -25,6 +25,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use self::restart::PendingIngressRestart;
+use super::StepRequest;
 use super::binaries::auxiliary::AuxiliaryServerBinary;
 use super::step::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
@@ -524,6 +525,11 @@ impl ReconcileStep for IngressServerReconcileStep {
                 self.configure_and_run(*spec, &clients, &observed).await
             }
         }
+    }
+
+    fn after_apply(_: &ObservedNodeState, has_succeeded: bool) -> Vec<StepRequest> {
+        // The crashes of a previous configuration are no reason to back off any longer.
+        if has_succeeded { vec![StepRequest::RetryServer(ChildProcessName::Ingress)] } else { Vec::new() }
     }
 }
 

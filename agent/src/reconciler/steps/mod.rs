@@ -55,7 +55,7 @@ pub use node_info::NodeInfoFileReconcileStep;
 pub use registry::RegistryEntryReconcileStep;
 pub use step::{
     ErasedReconcileStep, ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome,
-    ReconcileStepSyncStatus, dependencies_of,
+    ReconcileStepSyncStatus, StepRequest, dependencies_of,
 };
 pub use witness::QuorumWitnessReconcileStep;
 

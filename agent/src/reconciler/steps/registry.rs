@@ -11,6 +11,7 @@ use forest_core::registry::{
 };
 use forest_shared_file::{FileReadError, SharedFile as _};
 
+use super::StepRequest;
 use crate::config::AgentSettings;
 use crate::membership::removal_marker;
 use crate::node::{NodeAddresses, ObservedNodeState, ObservedRegistry, ObservedShare, ObservedStateUpdate};
@@ -178,6 +179,15 @@ impl ReconcileStep for RegistryEntryReconcileStep {
             share_client.settings.registry.display(),
             registered.action.as_str()
         ))
+    }
+
+    fn after_change(before: &ObservedNodeState, after: &ObservedNodeState) -> Vec<StepRequest> {
+        // The node's entry has its addresses.
+        if after.network.addresses == before.network.addresses {
+            Vec::new()
+        } else {
+            vec![StepRequest::ReadShare]
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use forest_core::health::ReconcileStepName;
 use futures::future::{BoxFuture, FutureExt};
 
 use crate::host::blocking::run_blocking;
-use crate::node::{ObservedNodeState, ObservedStateUpdate};
+use crate::node::{ChildProcessName, ObservedNodeState, ObservedStateUpdate};
 
 /// Returns the reconcile steps that must be in sync before `step` is checked.
 ///
@@ -115,6 +115,19 @@ impl ReconcileStepCheckOutcome {
     }
 }
 
+/// What a step needs from the reconciler without waiting for the next pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StepRequest {
+    /// Its earlier failures no longer matter, so the next check that finds drift may apply it.
+    ResetBackoff,
+    /// It must be checked now. A pass will not do, because it may hang on the share.
+    Check,
+    /// The pass in progress must read the share.
+    ReadShare,
+    /// The earlier crashes of this server no longer matter, so its supervisor may start it at once.
+    RetryServer(ChildProcessName),
+}
+
 /// A reconcile step. Both check and apply are idempotent, and a check writes nothing. [`ReconcileStepName`] lists the steps,
 /// and [`dependencies_of`] says which ones each of them needs.
 pub trait ReconcileStep: Clone + Send + Sync + 'static {
@@ -135,6 +148,16 @@ pub trait ReconcileStep: Clone + Send + Sync + 'static {
     fn preflight(self, _: Self::Inputs, _is_drifted: bool) -> impl Future<Output = Result<(), Fault>> + Send {
         std::future::ready(Ok(()))
     }
+
+    /// Returns what the step needs now that a check of any step has turned the observed state `_before` into `_after`.
+    fn after_change(_before: &ObservedNodeState, _after: &ObservedNodeState) -> Vec<StepRequest> {
+        Vec::new()
+    }
+
+    /// Returns what the step needs after its own apply.
+    fn after_apply(_observed: &ObservedNodeState, _has_succeeded: bool) -> Vec<StepRequest> {
+        Vec::new()
+    }
 }
 
 /// A [`ReconcileStep`] whose input type is erased, so that all steps fit in one list. Each method selects the inputs
@@ -149,6 +172,14 @@ pub trait ErasedReconcileStep: Send + Sync {
         observed: &ObservedNodeState,
         is_drifted: bool,
     ) -> BoxFuture<'static, Result<(), Fault>>;
+
+    fn requests_after_change(
+        &self,
+        before: &ObservedNodeState,
+        after: &ObservedNodeState,
+    ) -> Vec<StepRequest>;
+
+    fn requests_after_apply(&self, observed: &ObservedNodeState, has_succeeded: bool) -> Vec<StepRequest>;
 }
 
 impl<S: ReconcileStep> ErasedReconcileStep for S {
@@ -167,4 +198,33 @@ impl<S: ReconcileStep> ErasedReconcileStep for S {
     ) -> BoxFuture<'static, Result<(), Fault>> {
         self.clone().preflight(S::select_inputs(observed), is_drifted).boxed()
     }
+
+    fn requests_after_change(
+        &self,
+        before: &ObservedNodeState,
+        after: &ObservedNodeState,
+    ) -> Vec<StepRequest> {
+        S::after_change(before, after)
+    }
+
+    fn requests_after_apply(&self, observed: &ObservedNodeState, has_succeeded: bool) -> Vec<StepRequest> {
+        S::after_apply(observed, has_succeeded)
+    }
+}
+
+/// Returns the requests after a change of a step that locks a revoked node out, which it must do at once.
+pub(super) fn lock_out_after_change(
+    before: &ObservedNodeState,
+    after: &ObservedNodeState,
+) -> Vec<StepRequest> {
+    let previous = before.share.document_version();
+    if previous.is_some() && after.share.document_version() != previous {
+        return vec![StepRequest::ResetBackoff, StepRequest::Check];
+    }
+    Vec::new()
+}
+
+/// Returns the requests of such a step after its apply. Only a check can confirm that the document is in effect.
+pub(super) fn lock_out_after_apply(observed: &ObservedNodeState) -> Vec<StepRequest> {
+    if observed.applied_document().is_none() { vec![StepRequest::Check] } else { Vec::new() }
 }

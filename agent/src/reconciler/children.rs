@@ -22,6 +22,18 @@ pub(super) struct ChildStatusReceivers {
     pub(super) ingress: watch::Receiver<ChildProcessStatus>,
 }
 
+impl ChildStatusReceivers {
+    /// Waits until the status of a child changes, and returns that child. Returns `None` if no supervisor is left. Cancel safe.
+    pub(super) async fn next_change(&mut self) -> Option<ChildProcessName> {
+        tokio::select! {
+            Ok(()) = self.engine.changed() => Some(ChildProcessName::Engine),
+            Ok(()) = self.witness.changed() => Some(ChildProcessName::Witness),
+            Ok(()) = self.ingress.changed() => Some(ChildProcessName::Ingress),
+            else => None,
+        }
+    }
+}
+
 impl ChildSupervisors {
     pub(super) fn get(&self, child: ChildProcessName) -> &ChildProcessSupervisorHandle {
         match child {

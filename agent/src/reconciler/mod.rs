@@ -30,6 +30,7 @@ mod disk_space;
 pub mod event_log;
 mod events;
 mod host_changes;
+mod inbox;
 mod kernel_events;
 mod log_errors;
 mod peer_changes;
@@ -50,6 +51,7 @@ mod watchdog;
 
 pub use children::ChildSupervisors;
 pub(crate) use disk_space::DiskSpace;
+pub use inbox::ReconcilerInbox;
 pub use publish::ReconcilerOutputs;
 pub use shutdown::{ReloadCheck, ShutdownRequests};
-pub use task::{Reconciler, ReconcilerInbox};
+pub use task::Reconciler;

@@ -1,6 +1,7 @@
 //! The reconciler's loop. It is the only writer of the observed state: it waits for an event from one of its
 //! components, merges it into that state, passes it on to the other components, and publishes the result.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,10 +12,8 @@ use forest_core::output::EventSubject;
 use forest_host::signals::StopOrReloadSignal;
 use forest_host::supervisor::ChildProcessControlRequest;
 use futures::FutureExt;
-use tokio::sync::{Notify, mpsc};
 
 use crate::config::AgentSettings;
-use crate::host::panics::PanicReceiver;
 use crate::nimsforest::run_tracking::track_runs;
 use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
 use crate::reconciler::checks::HealthCheckInputs;
@@ -22,13 +21,13 @@ use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
 use crate::reconciler::disk_guard::{DiskGuardInputs, FullDiskGuard};
 use crate::reconciler::host_changes::HostChangeDetector;
+use crate::reconciler::inbox::{InboxMessage, ReconcilerInbox};
 use crate::reconciler::kernel_events::HostChange;
 use crate::reconciler::peer_changes::PendingPeerChanges;
 use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs};
 use crate::reconciler::registry_watcher::RegistryChangeReceiver;
 use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork};
 use crate::reconciler::server_monitor::{RunningServerMonitor, StoreDirectory};
-use crate::reconciler::shutdown::ShutdownRequests;
 use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
 use crate::reconciler::steps::{
     OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus, StepRequest,
@@ -37,26 +36,6 @@ use crate::reconciler::systemd::SystemdNotifier;
 use crate::reconciler::timers::{HEARTBEAT_INTERVAL, ReconcilerTimers};
 use crate::servers::engine::configured_engine;
 use crate::servers::ingress::drain::drain_clients;
-
-/// The channels on which the rest of the agent notifies the reconciler.
-pub struct ReconcilerInbox {
-    /// Probe results from the prober.
-    pub probe_results: mpsc::Receiver<ProberReport>,
-    /// Notifications of writes to the registry or the cluster record.
-    pub registry_changes: RegistryChangeReceiver,
-    /// Desired states of the child processes, sent by the reconcile steps.
-    pub desired_runs: mpsc::UnboundedReceiver<(ChildProcessName, ChildProcessControlRequest)>,
-    /// Requests for a reconcile pass, from the control socket.
-    pub reconcile_requests: Arc<Notify>,
-    /// Requests to run the engine although its disk is full, from the control socket.
-    pub full_disk_overrides: Arc<Notify>,
-    /// Messages for the event log, from the tasks that change streams.
-    pub background_events: mpsc::UnboundedReceiver<String>,
-    /// The panics of the other tasks and threads.
-    pub panics: PanicReceiver,
-    /// Stop and reload requests from signals.
-    pub shutdown_requests: ShutdownRequests,
-}
 
 /// When the node's status is published after an event.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -142,39 +121,52 @@ impl Reconciler {
                         self.children.engine.retry_now();
                     }
                 }
-                Ok(()) = self.status.engine.changed() => self.handle_engine_status(),
-                Ok(()) = self.status.witness.changed() => self.handle_witness_status(),
-                Ok(()) = self.status.ingress.changed() => self.handle_ingress_status(),
+                Some(child) = self.status.next_change() => self.handle_child_status(child),
                 Ok(()) = self.observed.nimsforest.failover_status.0.changed() => self.reconcile_now(),
-                Some(()) = inbox.registry_changes.next() => {
-                    self.handle_peer_change();
-                    publish = Publish::Later;
-                }
                 () = self.peer_changes.wait_until_due() => self.reconcile_now(),
-                () = inbox.reconcile_requests.notified() => {
-                    // The request may announce a signed document, and a pass may hang on the share.
-                    self.steps.request_check(ReconcileStepName::Document, &self.observed);
-                    self.reconcile_now();
-                }
-                () = inbox.full_disk_overrides.notified() => self.override_disk_guard(),
-                Some(report) = inbox.probe_results.recv() => self.handle_prober_report(report),
-                Some((child, desired)) = inbox.desired_runs.recv() => self.set_desired_run(child, desired),
-                Some(message) = inbox.background_events.recv() => {
-                    self.publisher.record_event(EventSubject::Streams, None, &message);
-                }
-                Ok(()) = inbox.panics.changed(), if self.observed.panic.is_none() => {
-                    let panic = inbox.panics.borrow().clone();
-                    self.record_panic(panic);
-                }
-                request = inbox.shutdown_requests.next() => match request {
-                    Ok(mode) => return self.shut_down(mode).await,
-                    Err(cause) => self.record_refused_reload(&cause),
+                message = inbox.next() => match self.handle_message(message) {
+                    ControlFlow::Continue(next) => publish = next,
+                    ControlFlow::Break(signal) => return self.shut_down(signal).await,
                 },
             }
 
             if publish == Publish::Now {
                 self.publish();
             }
+        }
+    }
+
+    /// Handles a message from the rest of the agent. `Break` holds the signal that ends the loop.
+    fn handle_message(&mut self, message: InboxMessage) -> ControlFlow<StopOrReloadSignal, Publish> {
+        match message {
+            InboxMessage::Probe(report) => self.handle_prober_report(report),
+            InboxMessage::RegistryChanged => {
+                self.handle_peer_change();
+                return ControlFlow::Continue(Publish::Later);
+            }
+            InboxMessage::DesiredRun(child, desired) => self.set_desired_run(child, desired),
+            InboxMessage::Reconcile => {
+                // The request may announce a signed document, and a pass may hang on the share.
+                self.steps.request_check(ReconcileStepName::Document, &self.observed);
+                self.reconcile_now();
+            }
+            InboxMessage::OverrideFullDisk => self.override_disk_guard(),
+            InboxMessage::BackgroundEvent(message) => {
+                self.publisher.record_event(EventSubject::Streams, None, &message);
+            }
+            InboxMessage::Panic(panic) => self.record_panic(panic),
+            InboxMessage::Shutdown(signal) => return ControlFlow::Break(signal),
+            InboxMessage::ReloadRefused(cause) => self.record_refused_reload(&cause),
+        }
+        ControlFlow::Continue(Publish::Now)
+    }
+
+    fn handle_child_status(&mut self, child: ChildProcessName) {
+        match child {
+            ChildProcessName::Engine => self.handle_engine_status(),
+            ChildProcessName::Witness => self.handle_witness_status(),
+            ChildProcessName::Ingress => self.handle_ingress_status(),
+            ChildProcessName::AdminServer => {}
         }
     }
 
@@ -238,6 +230,11 @@ impl Reconciler {
 
     /// Reports a panic in `/health` until the agent reloads, and in an event that outlasts the reload.
     fn record_panic(&mut self, panic: Option<Fault>) {
+        // The first panic is the likely cause of the others.
+        if self.observed.panic.is_some() {
+            return;
+        }
+
         if let Some(fault) = &panic {
             self.publisher.record_event(EventSubject::Agent, Some(fault.reason), &fault.message);
         }

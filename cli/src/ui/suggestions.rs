@@ -99,9 +99,11 @@ impl SuggestionContext {
             |remark: String| Some(AdaptedCommand { line: line.to_owned(), remark: Some(remark) });
         let words: Vec<&str> = line.split(' ').collect();
         match (words.as_slice(), self.reach?) {
-            // By default, `nats` connects to 127.0.0.1:4222.
+            // By default, `nats` connects to 127.0.0.1:4222. A selected context would demand TLS of the local port.
             (["nats", "stream" | "consumer", ..], reach) => match reach {
-                ForestReach::Local(server) => Some(format!("{line} --server {}", server?).into()),
+                ForestReach::Local(server) => {
+                    Some(format!("{line} --no-context --server {}", server?).into())
+                }
                 ForestReach::Remote => with_remark(format!("(while `morpheus connect {forest}` runs)")),
                 ForestReach::Unmanaged => with_remark("on a node".to_owned()),
             },
@@ -149,7 +151,7 @@ mod tests {
     fn nats_command_says_how_to_reach_the_forest() {
         let adapt = |reach| context(reach).adapt("run `nats stream info A`");
         let local = ForestReach::Local("127.1.1.1:4222".parse().ok());
-        assert_eq!(adapt(local), "run `nats stream info A --server 127.1.1.1:4222`");
+        assert_eq!(adapt(local), "run `nats stream info A --no-context --server 127.1.1.1:4222`");
         assert_eq!(
             adapt(ForestReach::Remote),
             "run `nats stream info A` (while `morpheus connect grove` runs)"

@@ -100,11 +100,7 @@ impl RemountShareCommand<'_> {
         let text = fs::read_to_string(self.config)
             .map_err(|err| self.config_file_error("read", &err.to_string()))?;
         let edited_yaml = rewrite_share_account(&text, account, &password_file);
-        let new = self.verify_edited_config(&edited_yaml, account, &password_file).ok_or_else(|| {
-            let message = "`share` is not in block style with one key per line; set source, username and \
-                 password_file manually";
-            self.config_file_error("edit", message)
-        })?;
+        let new = self.verify_edited_config(&edited_yaml, account, &password_file)?;
 
         print_diagnostic(&format!("testing access to {} as user {}", account.source, account.username));
         self.test_account(&new, &account.password).await?;
@@ -136,21 +132,32 @@ impl RemountShareCommand<'_> {
         Ok(self.share.password_file.with_file_name(format!("{username}.password")))
     }
 
-    /// Parses the edited `agent.yaml` and returns its share. Returns `None` unless the share has the requested values
-    /// and all other settings are unchanged.
+    /// Parses the edited `agent.yaml` and returns its share. Fails unless the share has the requested values and all
+    /// other settings are unchanged.
     fn verify_edited_config(
         &self,
         edited_yaml: &str,
         account: &Remount,
         password_file: &Path,
-    ) -> Option<ShareSettings> {
-        let mut parsed = AgentSettings::parse(edited_yaml, self.config).ok()?;
-        let new = parsed.share.take()?;
-        let matches_account = source_of(&new) == account.source.trim_end_matches('/')
-            && new.username == account.username
-            && new.password_file == password_file;
-        let expected = AgentSettings { share: None, ..self.settings.clone() };
-        if matches_account && parsed == expected { Some(new) } else { None }
+    ) -> Result<ShareSettings, AgentCliCommandError> {
+        let mut parsed = AgentSettings::parse(edited_yaml, self.config).map_err(|err| {
+            let message =
+                format!("the configuration would be invalid with this account: {err}; nothing was changed");
+            AgentCliCommandError::new(err.reason(), message)
+        })?;
+
+        let matches_account = |share: &ShareSettings| {
+            source_of(share) == account.source.trim_end_matches('/')
+                && share.username == account.username
+                && share.password_file == password_file
+        };
+        let new = parsed.share.take().filter(matches_account);
+        let is_rest_unchanged = parsed == AgentSettings { share: None, ..self.settings.clone() };
+        new.filter(|_| is_rest_unchanged).ok_or_else(|| {
+            let message = "`share` is not in block style with one key per line; set source, username and \
+                 password_file manually";
+            self.config_file_error("edit", message)
+        })
     }
 
     /// Checks that the new share account gives access to a registry that contains this forest. Uses a temporary
@@ -181,20 +188,22 @@ impl RemountShareCommand<'_> {
 
     async fn check_registry_has_forest(&self, mountpoint: &Path) -> Result<(), AgentCliCommandError> {
         let relative_path = self.settings.registry.strip_prefix(&self.share.mountpoint);
-        let path = mountpoint.join(relative_path.unwrap_or(Path::new("registry.json")));
-        let read = timeout(REGISTRY_READ_TIMEOUT, spawn_blocking(move || fs::read(path))).await;
-        let text = read.ok().and_then(Result::ok).and_then(Result::ok);
-        let registry = text.and_then(|text| Registry::parse(&text).ok());
+        let relative_path = relative_path.unwrap_or(Path::new("registry.json"));
+        let refusal = |problem: String| {
+            AgentCliCommandError::new(Reason::ShareMountFailed, format!("{problem}; nothing was changed"))
+        };
+
+        let registry = read_registry(mountpoint.join(relative_path)).await.map_err(|err| {
+            refusal(format!("failed to read {} with the new account: {err:#}", relative_path.display()))
+        })?;
+
         let forest = &self.settings.forest;
-        let has_forest =
-            |registry: Registry| registry.forest(forest).is_some() || !registry.entries(forest).is_empty();
-        if registry.is_some_and(has_forest) {
-            return Ok(());
+        if registry.forest(forest).is_none() && registry.entries(forest).is_empty() {
+            return Err(refusal(format!(
+                "the new account's share has no registry that contains forest {forest}"
+            )));
         }
-        let message = format!(
-            "the new account's share has no registry that contains forest {forest}; nothing was changed"
-        );
-        Err(AgentCliCommandError::new(Reason::ShareMountFailed, message))
+        Ok(())
     }
 
     fn config_file_error(&self, operation: &str, message: &str) -> AgentCliCommandError {
@@ -203,6 +212,12 @@ impl RemountShareCommand<'_> {
             format!("failed to {operation} {}: {message}", self.config.display()),
         )
     }
+}
+
+async fn read_registry(path: PathBuf) -> anyhow::Result<Registry> {
+    let read = timeout(REGISTRY_READ_TIMEOUT, spawn_blocking(move || fs::read(path))).await;
+    let Ok(read) = read else { anyhow::bail!("the share did not respond in time") };
+    Ok(Registry::parse(&read??)?)
 }
 
 /// Replaces the share's mount. The old one is detached even if it hangs, and files that are open on it stay open.

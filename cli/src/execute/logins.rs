@@ -1,7 +1,7 @@
 //! Checks that this machine can log in to the nodes, before a command signs work that it could not finish.
 //!
-//! A node that is down is not counted. Each operation has its own rules for that, and the node must not block its own
-//! repair, replacement or revocation.
+//! Only [`require_all_logins`] counts a node that is down. Each other operation has its own rules for that, and the node
+//! must not block its own repair, replacement or revocation.
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
@@ -39,7 +39,7 @@ impl LoginAttempts {
             let node = probe.target.node.clone();
             match result {
                 Ok(_) => attempts.accepted.push(node),
-                Err(error) if matches!(error.reason, Reason::SshFailed | Reason::BinaryMissing) => {
+                Err(error) if is_login_failure(&error) => {
                     // An agent that is queried through ssh cannot respond without a login.
                     if probe.report().is_some() || is_refused_login(&error) {
                         attempts.failed.push((node, error));
@@ -58,6 +58,11 @@ impl LoginAttempts {
         let nodes: Vec<&NodeId> = self.failed.iter().map(|(node, _)| node).collect();
         Some(first.clone().context(format!("this machine cannot log in to {}", format_node_list(&nodes))))
     }
+}
+
+/// Returns whether ssh has failed, and not the agent that it has started.
+fn is_login_failure(error: &CliError) -> bool {
+    matches!(error.reason, Reason::SshFailed | Reason::BinaryMissing)
 }
 
 const USE_OTHER_COMPUTER: &str = "run this command on a computer that can log in";
@@ -95,7 +100,7 @@ pub(crate) async fn require_logins(
 /// Checks the login to every member, whether or not it is up.
 ///
 /// # Errors
-/// Fails like [`require_logins`].
+/// Fails like [`require_logins`], or with the error of an agent that does not work.
 pub(crate) async fn require_all_logins(forest: &LocatedForest<'_>) -> Result<(), CliError> {
     if !uses_ssh(forest) {
         return Ok(());
@@ -105,7 +110,11 @@ pub(crate) async fn require_all_logins(forest: &LocatedForest<'_>) -> Result<(),
     let results = join_all(members.iter().map(|node| forest.query_machine(node, ShowKey))).await;
     let mut attempts = LoginAttempts::default();
     for (node, result) in members.iter().zip(results) {
-        attempts.failed.extend(result.err().map(|error| (node.clone(), error)));
+        match result {
+            Ok(_) => {}
+            Err(error) if is_login_failure(&error) => attempts.failed.push((node.clone(), error)),
+            Err(error) => return Err(error.with_note("nothing was changed")),
+        }
     }
     attempts.failure().map_or(Ok(()), |failure| Err(refusal(failure, USE_OTHER_COMPUTER)))
 }

@@ -254,12 +254,23 @@ pub struct StreamDetail {
     pub sources: Vec<StreamOriginState>,
 }
 
+/// The uninterpreted fields that every inventory reads, and that therefore stay at hand in a packed configuration.
+const UNPACKED_STREAM_FIELDS: [&str; 3] = ["first_seq", "allow_msg_schedules", "subject_delete_marker_ttl"];
+
+/// Returns the uninterpreted fields of a configuration, which are either `packed` or all in `other`.
+fn unpack(packed: &str, other: &Map<String, Value>) -> Map<String, Value> {
+    if packed.is_empty() {
+        return other.clone();
+    }
+    serde_json::from_str(packed).unwrap_or_default()
+}
+
 /// Packs the uninterpreted fields as soon as a stream has been decoded. As maps, they would be most of a large `/jsz` in memory.
 fn lean_stream_config<'de, D: Deserializer<'de>>(deserializer: D) -> Result<StreamConfig, D::Error> {
     let mut config = StreamConfig::deserialize(deserializer)?;
     config.packed = serde_json::to_string(&config.other).unwrap_or_default().into();
-    let kept = ["first_seq", "allow_msg_schedules", "subject_delete_marker_ttl"];
-    config.other = kept.into_iter().filter_map(|key| config.other.remove_entry(key)).collect();
+    config.other =
+        UNPACKED_STREAM_FIELDS.into_iter().filter_map(|key| config.other.remove_entry(key)).collect();
     Ok(config)
 }
 
@@ -479,10 +490,18 @@ pub struct StreamConsumerLimits {
 }
 
 impl StreamConfig {
-    /// Returns whether the stream refuses new messages at a limit. It needs the complete configuration.
+    /// Returns the uninterpreted field `key`, whether or not the configuration is packed.
+    fn field(&self, key: &str) -> Option<Value> {
+        if self.packed.is_empty() || UNPACKED_STREAM_FIELDS.contains(&key) {
+            return self.other.get(key).cloned();
+        }
+        unpack(&self.packed, &self.other).remove(key)
+    }
+
+    /// Returns whether the stream refuses new messages at a limit.
     #[must_use]
     pub fn discards_new_messages(&self) -> bool {
-        self.other.get("discard").is_some_and(|policy| policy == "new")
+        self.field("discard").is_some_and(|policy| policy == "new")
     }
 
     /// Makes the stream delete its oldest messages at a limit.
@@ -492,10 +511,10 @@ impl StreamConfig {
         self.other.remove("discard_new_per_subject");
     }
 
-    /// Returns a configuration from `/jsz` with all of its fields.
+    /// Returns the configuration with all of its fields. Only one from `/jsz` lacks some.
     #[must_use]
     pub fn unpacked(&self) -> Self {
-        Self { other: serde_json::from_str(&self.packed).unwrap_or_default(), ..self.clone() }
+        Self { other: unpack(&self.packed, &self.other), packed: Box::default(), ..self.clone() }
     }
 
     /// Returns the streams of the same account that this one mirrors or sources from.
@@ -511,7 +530,7 @@ impl StreamConfig {
     /// Returns the maximum number of consumers, or `None` if the stream sets none.
     #[must_use]
     pub fn max_consumers(&self) -> Option<u64> {
-        self.other.get("max_consumers")?.as_u64().filter(|limit| *limit > 0)
+        self.field("max_consumers")?.as_u64().filter(|limit| *limit > 0)
     }
 
     /// Returns whether a message stays only while a consumer needs it.
@@ -547,14 +566,14 @@ impl StreamConfig {
     /// Returns whether messages may be scheduled.
     #[must_use]
     pub fn allows_schedules(&self) -> bool {
-        self.other.get("allow_msg_schedules") == Some(&Value::Bool(true))
+        self.field("allow_msg_schedules") == Some(Value::Bool(true))
     }
 
     /// Returns whether a server that loads the stream from its files removes every message that is older than `max_age`,
     /// even one with `Nats-TTL: never` (measured with 2.12.8 and 2.15.1).
     #[must_use]
     pub fn applies_max_age_at_start(&self) -> bool {
-        let has_markers = self.other.get("subject_delete_marker_ttl").and_then(Value::as_i64) > Some(0);
+        let has_markers = self.field("subject_delete_marker_ttl").and_then(|ttl| ttl.as_i64()) > Some(0);
         self.max_age > 0 && self.storage != "memory" && !has_markers
     }
 
@@ -671,10 +690,10 @@ pub struct ConsumerConfig {
 }
 
 impl ConsumerConfig {
-    /// Returns a configuration from `/jsz` with all of its fields.
+    /// Returns the configuration with all of its fields. Only one from `/jsz` lacks some.
     #[must_use]
     pub fn unpacked(&self) -> Self {
-        Self { other: serde_json::from_str(&self.packed).unwrap_or_default(), ..self.clone() }
+        Self { other: unpack(&self.packed, &self.other), packed: Box::default(), ..self.clone() }
     }
 
     /// Returns the subject filters. Without any, the consumer receives every message.
@@ -691,8 +710,7 @@ impl ConsumerConfig {
     /// Returns whether the consumer gives up on a message after `max_deliver` attempts.
     #[must_use]
     pub fn limits_deliveries(&self) -> bool {
-        let max_deliver = |config: &Self| config.other.get("max_deliver").and_then(Value::as_i64);
-        max_deliver(self).or_else(|| max_deliver(&self.unpacked())).is_some_and(|limit| limit > 0)
+        self.unpacked().other.get("max_deliver").and_then(Value::as_i64).is_some_and(|limit| limit > 0)
     }
 
     /// Returns whether the consumer is durable, and is not one through which the server copies its stream.

@@ -95,7 +95,7 @@ fn consumer_limit(
     spec: Option<&ForestSpec>,
 ) -> Option<ProblemSighting> {
     let count = stream.consumers.len() as u64;
-    if let Some(limit) = report.config.unpacked().max_consumers()
+    if let Some(limit) = report.config.max_consumers()
         && count >= limit
     {
         return Some(at_limit(stream.name.clone(), MAX_CONSUMERS, limit));

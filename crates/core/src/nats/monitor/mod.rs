@@ -7,12 +7,21 @@
 //! See <https://docs.nats.io/running-a-nats-service/nats_admin/monitoring> and
 //! <https://docs.nats.io/reference/reference-protocols/nats_api_reference>.
 
-mod jetstream;
+mod consumer;
+mod jsz;
+mod metadata;
+mod packing;
+mod paging;
 mod retention;
 mod server;
+mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use jetstream::*;
+pub use consumer::*;
+pub use jsz::*;
+pub use metadata::JetStreamMetadata;
+pub use paging::JetStreamListPage;
 pub use retention::RetentionPolicy;
 pub use server::*;
+pub use stream::*;

@@ -1,0 +1,110 @@
+//! Reads the engines' environment variables from a private file and from the caller's environment.
+
+use std::fs::File;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use forest_basics::env_var;
+use forest_basics::secret::Secret;
+
+use super::MAX_FILE_BYTES;
+use crate::config::UploadGuard;
+use crate::error::CliError;
+
+/// Reads variables from a private env file and from the caller's environment. The environment overrides the file.
+///
+/// # Errors
+/// Returns a [`CliError`] if a variable is invalid, unset or refused by `guard`, or if the file is invalid or accessible
+/// to other users. The message never contains a value.
+pub fn read_variables(
+    names: &[String],
+    file: Option<&Path>,
+    guard: UploadGuard<'_>,
+) -> Result<Vec<(String, Secret)>, CliError> {
+    let mut variables: Vec<(String, Secret)> = Vec::new();
+    let mut set = |name: &str, value: Secret| {
+        variables.retain(|(existing, _)| existing != name);
+        variables.push((name.to_owned(), value));
+    };
+
+    if let Some(path) = file {
+        let text = read_private_file(path)?;
+        let line_error = |(line, cause)| CliError::usage(format!("{}: line {line}: {cause}", path.display()));
+        for (name, value) in env_var::parse_env_file(text.expose()).map_err(line_error)? {
+            guard.check_variable(name, value)?;
+            set(name, value.into());
+        }
+    }
+
+    for name in names {
+        match env_var::name_error(name) {
+            Some(cause) if env_var::is_valid_name(name) => {
+                return Err(CliError::usage(format!("{name} {cause}")));
+            }
+            Some(_) => {
+                let message = "pass only the name of a variable and export its value in the environment, because \
+                     other users on this machine can read command-line arguments";
+                return Err(CliError::usage(message));
+            }
+            None => {}
+        }
+
+        let value = guard.read_variable(name)?.ok_or_else(|| {
+            let message = format!("environment variable {name} is not set");
+            let next = format!("run `export {name}=…` first");
+            CliError::usage(message).with_next(next)
+        })?;
+        set(name, value);
+    }
+    Ok(variables)
+}
+
+fn read_private_file(path: &Path) -> Result<Secret, CliError> {
+    let read_error = |err: std::io::Error| CliError::local_io("read", path, &err);
+    let file = File::open(path).map_err(read_error)?;
+    let mode = file.metadata().map_err(read_error)?.permissions().mode() & 0o777;
+    if mode & 0o077 != 0 {
+        let path = path.display();
+        let message = format!("{path} is accessible to other users (mode {mode:04o})");
+        let next = format!("run `chmod 600 {path}`");
+        return Err(CliError::usage(message).with_next(next));
+    }
+    Secret::read(file, MAX_FILE_BYTES).map_err(read_error)
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_basics::reason::Reason;
+
+    use super::*;
+    use crate::host::environment::EnvironmentVariables;
+
+    #[test]
+    fn env_variables_for_the_server_are_read_from_the_cli_environment_and_errors_hide_values() {
+        let env = EnvironmentVariables::from([("KEY", "s3cret"), ("EMPTY", "")]);
+        let guard = UploadGuard::new(None, &env);
+        let read = |names: &[&str]| {
+            let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            read_variables(&names, None, guard)
+        };
+        assert_eq!(read(&["KEY", "KEY"]).unwrap(), [("KEY".to_owned(), "s3cret".into())]);
+        for invalid in ["EMPTY", "OTHER", "KEY=s3cret", "HOME"] {
+            let err = read(&[invalid]).unwrap_err();
+            assert!(err.reason == Reason::Usage && !err.to_string().contains("s3cret"), "{err}");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("env");
+        std::fs::write(&path, "KEY=other\ns3cret").unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
+        assert!(
+            read_variables(&[], Some(&path), guard).unwrap_err().next_step().unwrap().contains("chmod 600")
+        );
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+        assert!(
+            read_variables(&[], Some(&path), guard)
+                .unwrap_err()
+                .message
+                .ends_with("line 2: is not NAME=value")
+        );
+    }
+}

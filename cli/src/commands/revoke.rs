@@ -28,6 +28,7 @@ use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch::{open_from_machines, read_own_copy};
 use crate::observe::lost_streams::LostStreamBackups;
+use crate::observe::majority::DocumentReading;
 use crate::observe::signed_document::SilentAgents;
 use crate::observe::state::node_names;
 use crate::plan::client_addresses::has_published_addresses;
@@ -71,15 +72,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     let RevokeNodeArgs { safety, timeout, .. } = args;
     let node = &identify_offline(args, cx)?;
     cx.ssh.avoid(node);
-    let mut opened = open_from_machines(&args.forest, cx).await?;
-
-    // The node may have replayed an earlier document, which may also list other machines.
-    let located_by = opened.provider.registry_client().read_sealed_copy(&opened.record.id);
-    let reading =
-        locate_others(&opened, node).await.read_document(SilentAgents::AskMachinesExcept(node)).await?;
-    if located_by.is_none_or(|copy| copy.file() != reading.current.file()) {
-        opened = open_from_machines(&args.forest, cx).await?;
-    }
+    let (opened, reading) = open_without_node(&args.forest, node, cx).await?;
 
     let OpenedForest { provider, record, .. } = &opened;
     let id = &record.id;
@@ -91,36 +84,14 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     let previous_document = document.clone();
     let mut executor = Executor::new(cx, locate_others(&opened, node).await, document, options);
 
-    let mut summary = PlanSummary { changes: vec![describe_lockout(node)], ..PlanSummary::default() };
-    let logins = Task::LockOut(node.clone()).needed_logins(&record.members);
-    require_logins(&executor.forest, &logins, &mut summary).await?;
-    if has_published_addresses(&executor.document) && record.members.contains(node) {
-        summary.clients =
-            Some(ClientEffects::of_removal([node], |node| executor.forest.nodes.client_addresses(node)));
-    }
-    // The node can slow down the reading of the streams, so a real run leaves that check to the agents.
-    if safety.dry_run {
-        let removal = ServerOperation::Remove { nodes: node_names([node]) };
-        summary.add_stream_effects(
-            DataGuard::check(&removal, async || executor.read_streams().await).await.plan(),
-        );
-    }
-
+    let summary = plan_lockout(&executor, &record.members, node, *safety).await?;
     let mut report = ChangeReport::propose(id, summary, safety.dry_run, cx.ui);
     let began_at = Timestamp::now();
     if report.is_approved() {
         match lock_out(&mut executor, node, &reading, &report.plan).await {
             Ok(()) => report
                 .add_line(&format!("{node} is revoked, and every member of forest {id} has confirmed it")),
-            Err(error) => {
-                let command = cx.ui.command_with(&[]);
-                let next = match error.next_step() {
-                    Some(first) => format!("{first}; then, to continue, run `{command}`"),
-                    None => format!("to continue, run `{command}`"),
-                };
-                report
-                    .fail(error.with_note(format!("the revocation of {node} is unfinished")).with_next(next));
-            }
+            Err(error) => report.fail(unfinished_error(error, node, cx)),
         }
         refresh_client_contexts(provider, id, cx.env, cx.ui).await;
     } else if !safety.dry_run {
@@ -134,13 +105,11 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     if report.has_succeeded() && safety.accept_data_loss {
         next_steps.extend(advise_on_losses(&executor, began_at).await);
     }
-    let backup = super::backup::create_command(&executor.document);
-    next_steps
-        .push(format!("Restoring a backup that {node} has made needs --accept-revoked, so run `{backup}`."));
-    if report.has_succeeded() && record.members.contains(node) {
-        let grow = advise_growth(provider, id, 1);
-        next_steps.push(format!("Replace {node} before you restart anything: {grow}."));
-    }
+    next_steps.extend(advise_on_recovery(
+        &executor,
+        node,
+        report.has_succeeded() && record.members.contains(node),
+    ));
     next_steps.extend(spec_file_advice(&previous_document, &executor.document));
     for step in &next_steps {
         report.add_line(&format!("next:     {step}"));
@@ -155,6 +124,73 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
         exposed,
         next_steps,
     }))
+}
+
+/// Opens `forest` with the signed document that the other nodes follow, and returns their reading too.
+async fn open_without_node(
+    forest: &str,
+    node: &NodeId,
+    cx: &CliCommandContext<'_>,
+) -> Result<(OpenedForest, DocumentReading), CliError> {
+    let mut opened = open_from_machines(forest, cx).await?;
+    let cached_document = opened.provider.registry_client().read_sealed_copy(&opened.record.id);
+    let reading =
+        locate_others(&opened, node).await.read_document(SilentAgents::AskMachinesExcept(node)).await?;
+
+    // The node may have replayed an earlier document, which may also list other machines.
+    if cached_document.is_none_or(|copy| copy.file() != reading.current.file()) {
+        opened = open_from_machines(forest, cx).await?;
+    }
+    Ok((opened, reading))
+}
+
+/// Returns the plan of the lockout, after checking the logins that it needs. The `members` include `node` unless it
+/// has left, whereas the executor's forest never does.
+async fn plan_lockout(
+    executor: &Executor<'_>,
+    members: &[NodeId],
+    node: &NodeId,
+    safety: DataSafetyArgs,
+) -> Result<PlanSummary, CliError> {
+    let mut summary = PlanSummary { changes: vec![describe_lockout(node)], ..PlanSummary::default() };
+    let logins = Task::LockOut(node.clone()).needed_logins(members);
+    require_logins(&executor.forest, &logins, &mut summary).await?;
+
+    if has_published_addresses(&executor.document) && members.contains(node) {
+        summary.clients =
+            Some(ClientEffects::of_removal([node], |node| executor.forest.nodes.client_addresses(node)));
+    }
+
+    // The node can slow down the reading of the streams, so a real run leaves that check to the agents.
+    if safety.dry_run {
+        let removal = ServerOperation::Remove { nodes: node_names([node]) };
+        summary.add_stream_effects(
+            DataGuard::check(&removal, async || executor.read_streams().await).await.plan(),
+        );
+    }
+    Ok(summary)
+}
+
+fn unfinished_error(error: CliError, node: &NodeId, cx: &CliCommandContext<'_>) -> CliError {
+    let command = cx.ui.command_with(&[]);
+    let next = match error.next_step() {
+        Some(first) => format!("{first}; then, to continue, run `{command}`"),
+        None => format!("to continue, run `{command}`"),
+    };
+    error.with_note(format!("the revocation of {node} is unfinished")).with_next(next)
+}
+
+/// Returns the steps that give the forest a trusted backup again, and a successor for `node`.
+fn advise_on_recovery(executor: &Executor<'_>, node: &NodeId, has_lost_member: bool) -> Vec<String> {
+    let backup = super::backup::create_command(&executor.document);
+    let mut steps =
+        vec![format!("Restoring a backup that {node} has made needs --accept-revoked, so run `{backup}`.")];
+
+    if has_lost_member {
+        let grow = advise_growth(executor.forest.provider, &executor.forest.record.id, 1);
+        steps.push(format!("Replace {node} before you restart anything: {grow}."));
+    }
+    steps
 }
 
 /// Returns the node that `args` name. No machine is asked, because the compromised one must be avoided from the start.

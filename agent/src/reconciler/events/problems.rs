@@ -24,26 +24,84 @@ const FLAP_WINDOW: Duration = Duration::from_secs(300);
 /// Time for which a problem must last to count as an episode.
 const MIN_EPISODE_DURATION: Duration = Duration::from_secs(2);
 
-/// The recent short episodes of problems, each with its message and its beginning. A message names the affected peers, so
-/// the episodes of a rolling restart differ from each other.
+/// Counts the recent short episodes of problems.
 #[derive(Debug, Default)]
-struct FlapDetector(Vec<(HealthCheckName, String, Instant)>);
+struct FlapDetector {
+    episodes: Vec<Episode>,
+}
+
+#[derive(Debug)]
+struct Episode {
+    check: HealthCheckName,
+    /// It names the affected peers, so the episodes of a rolling restart differ from each other.
+    message: String,
+    began_at: Instant,
+}
 
 impl FlapDetector {
     /// Records a problem that began at `since`. Returns whether it has recurred too often, and then counts from zero.
     fn record(&mut self, check: HealthCheckName, message: &str, since: Instant, now: Instant) -> bool {
-        self.0.retain(|(_, _, began_at)| now.saturating_duration_since(*began_at) < FLAP_WINDOW);
-        let is_counted = self.0.iter().any(|(name, _, began_at)| *name == check && *began_at == since);
+        self.episodes.retain(|episode| now.saturating_duration_since(episode.began_at) < FLAP_WINDOW);
+
+        let is_counted =
+            self.episodes.iter().any(|episode| episode.check == check && episode.began_at == since);
         if is_counted || now.saturating_duration_since(since) < MIN_EPISODE_DURATION {
             return false;
         }
-        self.0.push((check, message.to_owned(), since));
-        let count =
-            self.0.iter().filter(|(name, text, _)| *name == check && text.as_str() == message).count();
-        if count >= FLAP_EPISODES {
-            self.0.retain(|(name, ..)| *name != check);
+        self.episodes.push(Episode { check, message: message.to_owned(), began_at: since });
+
+        let same =
+            self.episodes.iter().filter(|episode| episode.check == check && episode.message == message);
+        if same.count() < FLAP_EPISODES {
+            return false;
         }
-        count >= FLAP_EPISODES
+        self.episodes.retain(|episode| episode.check != check);
+        true
+    }
+}
+
+/// A problem that has no event yet.
+struct UnreportedProblem<'a> {
+    name: HealthCheckName,
+    check: &'a HealthCheckResult,
+    reason: Reason,
+    since: Instant,
+    is_new_peer_loss: bool,
+}
+
+impl UnreportedProblem<'_> {
+    /// Returns the message of the problem's event, or `None` if it may still pass by itself. In a forest that is not
+    /// changing, it then counts towards the `flaps`.
+    fn message_if_due(
+        &self,
+        activity: &ForestActivityTracker,
+        is_changing: bool,
+        flaps: &mut FlapDetector,
+        now: Instant,
+    ) -> Option<String> {
+        let Self { name, check, reason, since, is_new_peer_loss } = *self;
+        if !may_be_normal(check, reason, activity, is_changing) {
+            return Some(check.cause().to_owned());
+        }
+        if is_new_peer_loss {
+            return Some(with_duration(check, STEADY_REPORT_DELAY));
+        }
+
+        let deadline = if is_changing {
+            since.max(activity.last_progress.unwrap_or(since)) + CHANGING_REPORT_DELAY
+        } else {
+            since + STEADY_REPORT_DELAY
+        };
+        if now >= deadline {
+            return Some(with_duration(check, now.saturating_duration_since(since)));
+        }
+        if is_changing {
+            return None;
+        }
+
+        let is_flapping = flaps.record(name, &check.output, since, now);
+        let minutes = FLAP_WINDOW.as_secs() / 60;
+        is_flapping.then(|| format!("{} ({FLAP_EPISODES} times in {minutes} minutes)", check.cause()))
     }
 }
 
@@ -74,9 +132,9 @@ impl ProblemTracker {
         activity: &ForestActivityTracker,
         now: Instant,
     ) -> Vec<NodeEvent> {
-        // No change of the forest explains a lost peer, and a second one is news although the reason stays the same.
+        // Each peer that stays lost gets an event, even while the forest changes, and although the check's reason stays the same.
         let lost_peers = activity.peers_lost_for(STEADY_REPORT_DELAY, now);
-        let has_lost_peer = !lost_peers.is_subset(&self.reported_lost_peers);
+        let has_newly_lost_peer = !lost_peers.is_subset(&self.reported_lost_peers);
         self.reported_lost_peers = lost_peers;
 
         let is_changing = activity.is_changing(inputs, now);
@@ -96,28 +154,16 @@ impl ProblemTracker {
                 continue;
             };
 
-            let is_peer_loss = has_lost_peer && name == HealthCheckName::PeersReachable;
-            let is_known = problem.reported == Some((check.status, reason)) && !is_peer_loss;
+            let is_new_peer_loss = has_newly_lost_peer && name == HealthCheckName::PeersReachable;
+            let is_known = problem.reported == Some((check.status, reason)) && !is_new_peer_loss;
             if is_known || is_explained(name, reason, inputs, activity) {
                 problem.unreported_since = None;
                 continue;
             }
 
             let since = *problem.unreported_since.get_or_insert(now);
-            let deadline = if is_changing {
-                since.max(activity.last_progress.unwrap_or(since)) + CHANGING_REPORT_DELAY
-            } else {
-                since + STEADY_REPORT_DELAY
-            };
-            let message = if !may_be_normal(check, reason, activity, is_changing) {
-                check.cause().to_owned()
-            } else if is_peer_loss {
-                with_duration(check, STEADY_REPORT_DELAY)
-            } else if now >= deadline {
-                with_duration(check, now.saturating_duration_since(since))
-            } else if !is_changing && self.flaps.record(name, &check.output, since, now) {
-                format!("{} ({FLAP_EPISODES} times in {} minutes)", check.cause(), FLAP_WINDOW.as_secs() / 60)
-            } else {
+            let unreported = UnreportedProblem { name, check, reason, since, is_new_peer_loss };
+            let Some(message) = unreported.message_if_due(activity, is_changing, &mut self.flaps, now) else {
                 continue;
             };
 

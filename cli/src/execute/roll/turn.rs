@@ -20,7 +20,7 @@ use crate::execute::{Executor, OperationError};
 use crate::observe::members::MemberWait;
 use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::state::is_engine_running;
-use crate::plan::{NodeChange, RollingChange};
+use crate::plan::{BinaryUpgrade, NodeChange, RollingChange};
 use crate::sanitize;
 use crate::transport::probe::NodeProbeAddress;
 use crate::ui::progress::{ProgressReporter, WaitKind};
@@ -44,6 +44,31 @@ const REFUSAL_REASONS: [Reason; 4] = [
     Reason::ServerOptions,
     Reason::StoreEncryption,
 ];
+
+/// What ends the wait for a node's server configuration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ConfigWait {
+    UntilApplied,
+    /// The wait also ends when it is time to restart an engine that cannot reload the configuration.
+    UntilAppliedOrRestart,
+}
+
+/// Measures how long a condition has held without interruption.
+#[derive(Default)]
+struct ConditionTimer {
+    since: Option<Instant>,
+}
+
+impl ConditionTimer {
+    /// Returns that time, or `None` unless the condition `holds` now.
+    fn observe(&mut self, holds: bool) -> Option<Duration> {
+        if !holds {
+            self.since = None;
+            return None;
+        }
+        Some(self.since.get_or_insert_with(Instant::now).elapsed())
+    }
+}
 
 /// A node whose gate is open.
 pub(super) struct NodeTurn<'a> {
@@ -70,20 +95,33 @@ impl<'a> NodeTurn<'a> {
             require_quorum_without(executor, node, roll).await?;
         }
         if stops_server && !roll.is_rollback {
-            // An earlier turn, of this command or of another, may not have been checked or may have failed. Two
-            // nodes that have both failed must not keep each other from the restart that heals them.
-            let has_failed =
-                turn.before.as_ref().is_some_and(|report| report.gate == Some(GateState::Failed));
-            for (other, report) in forest.nodes.targets.iter().zip(forest.health_reports().await) {
-                if !has_failed && other.node != *node && report.is_ok_and(|report| report.gate.is_some()) {
-                    let request = rpc::CheckGate { wait: executor.restart_timeout() };
-                    forest.call(&other.node, request, progress).await?;
-                }
-            }
+            turn.check_other_gates(executor, progress).await?;
         }
 
         forest.call(node, rpc::OpenGate { announced: executor.announced.clone() }, progress).await?;
         Ok(turn)
+    }
+
+    /// Checks the gates of the other nodes, because an earlier turn, of this command or of another, may not have been
+    /// checked or may have failed.
+    async fn check_other_gates(
+        &self,
+        executor: &Executor<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        // Two nodes that have both failed must not keep each other from the restart that heals them.
+        if self.before.as_ref().is_some_and(|report| report.gate == Some(GateState::Failed)) {
+            return Ok(());
+        }
+
+        let forest = &executor.forest;
+        for (other, report) in forest.nodes.targets.iter().zip(forest.health_reports().await) {
+            if other.node != *self.node() && report.is_ok_and(|report| report.gate.is_some()) {
+                let request = rpc::CheckGate { wait: executor.restart_timeout() };
+                forest.call(&other.node, request, progress).await?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn node(&self) -> &NodeId {
@@ -104,47 +142,62 @@ impl<'a> NodeTurn<'a> {
         executor: &Executor<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
-        let change = async {
-            match (&self.roll.change, &executor.forest.record.binaries) {
-                (NodeChange::Restart, _) => self.restart(executor, progress).await,
-                (NodeChange::Reboot(boots), _) => {
-                    Ok(reboot(executor, self.node(), &boots[self.node()], self.roll, progress).await?)
-                }
-                (NodeChange::ServerConfig { .. }, _) => self.load_server_config(executor, progress).await,
-                (NodeChange::EngineFiles(_), _) => load_engine_files(executor, self.roll, progress).await,
-                (NodeChange::Binaries(upgrade), Some(binaries)) => {
-                    let install = async {
-                        let node = self.node();
-                        let request =
-                            stage_upgrade(executor, node, self.roll, upgrade.roles, binaries, progress)
-                                .await?;
-                        executor.forest.call(node, request, progress).await
-                    };
-                    self.classify(executor, install.await).await
-                }
-                (NodeChange::Binaries(_), None) => {
-                    let message = "the signed document names no binaries to install";
-                    Err(CliError::new(Reason::BinaryMissing, message)
-                        .or_next("run `morpheus doctor FOREST`")
-                        .into())
-                }
-            }
-        };
-
-        // An agent reports the failure of a request itself, but it loads a configuration without one.
+        // An agent reports the failure of a request itself, but it loads a configuration without one. An engine that was
+        // already failing goes on doing so until the change has reached it.
         let may_fail_silently = matches!(self.roll.change, NodeChange::ServerConfig { .. })
             && !self.was_down()
             && !self.roll.is_rollback;
-        tokio::select! {
-            result = change => match result {
-                // The gate is checked again once the other nodes are back too.
-                Err(OperationError::Harmful(error)) if self.roll.is_rollback && error.reason == Reason::GateFailed => Ok(()),
-                result => result,
-            },
-            // An engine that was already failing goes on doing so until the change has reached it.
-            error = self.detect_failure(executor), if may_fail_silently => Err(error),
-            error = self.detect_dead_peer(executor), if !self.roll.is_rollback => Err(error),
+        let result = tokio::select! {
+            result = self.apply_change(executor, progress) => result,
+            error = self.detect_failure(executor), if may_fail_silently => return Err(error),
+            error = self.detect_dead_peer(executor), if !self.roll.is_rollback => return Err(error),
+        };
+
+        match result {
+            // The gate is checked again once the other nodes are back too.
+            Err(OperationError::Harmful(error))
+                if self.roll.is_rollback && error.reason == Reason::GateFailed =>
+            {
+                Ok(())
+            }
+            result => result,
         }
+    }
+
+    async fn apply_change(
+        &self,
+        executor: &Executor<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        match &self.roll.change {
+            NodeChange::Restart => self.restart(executor, progress).await,
+            NodeChange::Reboot(boots) => {
+                Ok(reboot(executor, self.node(), &boots[self.node()], self.roll, progress).await?)
+            }
+            NodeChange::ServerConfig { .. } => self.load_server_config(executor, progress).await,
+            NodeChange::EngineFiles(_) => load_engine_files(executor, self.roll, progress).await,
+            NodeChange::Binaries(upgrade) => self.install_binaries(executor, upgrade, progress).await,
+        }
+    }
+
+    async fn install_binaries(
+        &self,
+        executor: &Executor<'_>,
+        upgrade: &BinaryUpgrade,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), OperationError> {
+        let Some(binaries) = &executor.forest.record.binaries else {
+            let error =
+                CliError::new(Reason::BinaryMissing, "the signed document names no binaries to install");
+            return Err(error.or_next("run `morpheus doctor FOREST`").into());
+        };
+
+        let result =
+            match stage_upgrade(executor, self.node(), self.roll, upgrade.roles, binaries, progress).await {
+                Ok(request) => executor.forest.call(self.node(), request, progress).await,
+                Err(error) => Err(error),
+            };
+        self.classify(executor, result).await
     }
 
     /// Waits until the node has passed the gate, and is as healthy as before its turn.
@@ -165,7 +218,6 @@ impl<'a> NodeTurn<'a> {
             NodeChange::Restart => "restarted",
             NodeChange::Reboot(_) => "rebooted",
             _ if self.roll.is_rollback => "rolled back",
-
             NodeChange::ServerConfig { .. } => "has the new server configuration",
             NodeChange::Binaries(_) => "upgraded",
             NodeChange::EngineFiles(_) => "deployed",
@@ -230,37 +282,33 @@ impl<'a> NodeTurn<'a> {
         progress: &mut ProgressReporter,
     ) -> Result<(), OperationError> {
         progress.set_status(self.node().as_str(), "loading the server configuration");
-        if self.await_server_config(executor, true).await? == ServerConfigState::RestartNeeded {
+        if self.await_server_config(executor, ConfigWait::UntilAppliedOrRestart).await?
+            == ServerConfigState::RestartNeeded
+        {
             self.restart(executor, progress).await?;
-            self.await_server_config(executor, false).await?;
+            self.await_server_config(executor, ConfigWait::UntilApplied).await?;
         }
         Ok(())
     }
 
-    /// Waits until the configuration is applied, or if the engine `may_restart`, until it is time for that.
     async fn await_server_config(
         &self,
         executor: &Executor<'_>,
-        may_restart: bool,
+        until: ConfigWait,
     ) -> Result<ServerConfigState, OperationError> {
-        let mut outdated_since: Option<Instant> = None;
+        let mut outdated = ConditionTimer::default();
         let wait = self.await_report(executor, executor.restart_timeout(), |report| {
             let loaded = report.server_config.filter(|loaded| loaded.counter >= executor.document.counter);
             let state = loaded.map(|loaded| loaded.state);
-            if state != Some(ServerConfigState::RestartNeeded) {
-                outdated_since = None;
-            } else if outdated_since.is_none() {
-                outdated_since = Some(Instant::now());
-            }
+            let outdated_for = outdated.observe(state == Some(ServerConfigState::RestartNeeded));
 
             let is_serving = report.checks[HealthCheckName::NatsServer].status != HealthStatus::Fail;
             if state == Some(ServerConfigState::Applied) && is_serving {
                 return Break(ServerConfigState::Applied);
             }
-            if may_restart
-                && outdated_since
-                    .is_some_and(|since| is_serving || since.elapsed() >= FAILING_ENGINE_EXIT_TIMEOUT)
-            {
+            let is_restart_due =
+                outdated_for.is_some_and(|time| is_serving || time >= FAILING_ENGINE_EXIT_TIMEOUT);
+            if is_restart_due && until == ConfigWait::UntilAppliedOrRestart {
                 return Break(ServerConfigState::RestartNeeded);
             }
             Continue(
@@ -299,7 +347,8 @@ impl<'a> NodeTurn<'a> {
         let is_tolerated = |name: HealthCheckName, check: &ReportedHealthCheckResult| {
             let is_old =
                 self.before.as_ref().is_none_or(|before| !before.checks[name].passes_or_is_advisory());
-            check.is_settled() || is_old && (check.status == HealthStatus::Warn || !name.is_fatal())
+            let is_minor = check.status == HealthStatus::Warn || !name.is_fatal();
+            check.is_settled() || (is_old && is_minor)
         };
         let mut checks = report.checks.iter().into_iter();
         checks.find(|(name, check)| !is_tolerated(*name, check)).map(|(_, check)| check.output.clone())
@@ -309,7 +358,7 @@ impl<'a> NodeTurn<'a> {
     /// Never returns otherwise.
     async fn detect_failure(&self, executor: &Executor<'_>) -> OperationError {
         let mut initial_restarts = None;
-        let mut refused_since: Option<Instant> = None;
+        let mut refusal = ConditionTimer::default();
         let wait = self.await_report(executor, Duration::MAX, |report| {
             let process = &report.checks[HealthCheckName::EngineProcess];
             let restarts = report.engine.restarts;
@@ -317,15 +366,9 @@ impl<'a> NodeTurn<'a> {
             let is_down = process.status == HealthStatus::Fail && !process.has_reason(Reason::EngineStarting);
 
             let is_refused = REFUSAL_REASONS.into_iter().any(|reason| process.has_reason(reason));
-            if !is_refused {
-                refused_since = None;
-            } else if refused_since.is_none() {
-                refused_since = Some(Instant::now());
-            }
-
-            if (is_down && starts >= MAX_ENGINE_STARTS)
-                || refused_since.is_some_and(|since| since.elapsed() >= REFUSAL_CONFIRMATION_DELAY)
-            {
+            let is_refusal_confirmed =
+                refusal.observe(is_refused).is_some_and(|time| time >= REFUSAL_CONFIRMATION_DELAY);
+            if is_refusal_confirmed || (is_down && starts >= MAX_ENGINE_STARTS) {
                 return Break(self.unhealthy(&process.output));
             }
             Continue(String::new())

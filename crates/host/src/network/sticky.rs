@@ -50,7 +50,7 @@ impl StickyAddressSelector {
         *self = Self { return_timeout: self.return_timeout, ..Self::new(address) };
     }
 
-    /// Returns the address that the node should advertise at `now`. While the host is `is_booting` and the node has no
+    /// Returns the address that the node should advertise at `now`. While the host is booting and the node has no
     /// previous address, the choice is provisional, so a better address that appears later replaces it.
     ///
     /// # Errors

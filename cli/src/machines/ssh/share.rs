@@ -8,6 +8,7 @@ use std::sync::{Arc, PoisonError};
 
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
+use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::{ShareCopies, ShareOverview, ShareRequest};
 use forest_core::signed_document::{OperatorPins, TrustedDocument};
 use forest_core::spec::{ForestSpec, MachineSpec};
@@ -20,6 +21,7 @@ use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::context::CliCommandContext;
+use crate::machines::ssh::client::SshClient;
 use crate::share::registry_client::{RegistryClient, UnavailableShare};
 use crate::transport::share_session::ShareSession;
 use crate::transport::ssh::RPC_COMMAND_LINE;
@@ -95,47 +97,17 @@ pub(crate) async fn discover(
 ) -> Result<Option<DiscoveredForest>, CliError> {
     let forest = &spec.name;
     let ssh = cx.ssh.client(cx.env)?;
-    let ask = async |machine: &String| {
-        let destination = machine.parse::<MachineSpec>().ok()?.destination;
-        let connection = ssh.connect_with_any_account(&destination, None).await.ok()?;
-        let mut session = ShareSession::start(connection.root_command(&RPC_COMMAND_LINE)).ok()?;
-        // No node hosts generation 0, so each sends its copies.
-        let ShareOverview::Cached { document, copies, .. } =
-            session.request(&ShareRequest::Overview(0)).await.ok()?
-        else {
-            return None;
-        };
-        let pins = OperatorPins { keys: vec![document.signer()?], ..OperatorPins::default() };
-        Some((document.verify(forest, &pins, None).ok()?, copies))
-    };
 
     let mut keys = spec.operator_keys();
     keys.extend(own_copies(forest, cx).own_key()?.map(|key| key.public_key().clone()));
-    let is_majority = |count: usize| count * 2 > spec.machines.len();
 
-    let mut answers: FuturesUnordered<_> = spec.machines.iter().map(ask).collect();
-    let mut found: Vec<(TrustedDocument, ShareCopies)> = Vec::new();
+    let mut answers: FuturesUnordered<_> =
+        spec.machines.iter().map(|machine| ask_machine(&ssh, machine, forest)).collect();
+    let mut found = Vec::new();
     while let Some(answer) = answers.next().await {
         found.extend(answer);
-        let is_trusted = |(document, _): &&(TrustedDocument, ShareCopies)| {
-            let Some(signer) = document.file().signer() else { return false };
-            let content = document.content();
-            let agreeing = found
-                .iter()
-                .map(|(other, _)| other.content())
-                .filter(|other| other.instance == content.instance && other.operators.contains(&signer));
-            // A single node could replay an earlier forest of this name, so it counts only if no majority answers.
-            if is_majority(agreeing.count()) {
-                keys.contains(&signer) || spec.operators.is_empty()
-            } else {
-                keys.contains(&signer) && answers.is_empty() && !is_majority(found.len())
-            }
-        };
-        if let Some(newest) =
-            found.iter().filter(is_trusted).max_by_key(|(document, _)| document.content().counter)
-        {
-            let (document, copies) = newest.clone();
-            return Ok(Some(DiscoveredForest { document, copies, has_majority: is_majority(found.len()) }));
+        if let Some(discovered) = select_trusted(spec, &keys, &found, answers.len()) {
+            return Ok(Some(discovered));
         }
     }
 
@@ -146,4 +118,57 @@ pub(crate) async fn discover(
     let next = "run `sudo forest-agent pin` on a node to see the operators' keys, and list them under \
                 `operators` in the spec";
     Err(CliError::new(Reason::OperatorKey, message).with_next(next))
+}
+
+/// A machine's signed document, whose signer is not trusted yet, and its copies of the other files.
+type MachineAnswer = (TrustedDocument, ShareCopies);
+
+/// Returns what `machine` has of `forest`, or `None` if it has nothing or cannot be asked.
+async fn ask_machine(ssh: &SshClient, machine: &str, forest: &ForestId) -> Option<MachineAnswer> {
+    // No node hosts this generation of the share, so each sends its own copies.
+    const UNHOSTED_GENERATION: u64 = 0;
+
+    let destination = machine.parse::<MachineSpec>().ok()?.destination;
+    let connection = ssh.connect_with_any_account(&destination, None).await.ok()?;
+    let mut session = ShareSession::start(connection.root_command(&RPC_COMMAND_LINE)).ok()?;
+    let overview = session.request(&ShareRequest::Overview(UNHOSTED_GENERATION)).await.ok()?;
+    let ShareOverview::Cached { document, copies, .. } = overview else { return None };
+
+    let pins = OperatorPins { keys: vec![document.signer()?], ..OperatorPins::default() };
+    Some((document.verify(forest, &pins, None).ok()?, copies))
+}
+
+/// Returns the newest of the answers `found` that can be trusted while `pending` machines have yet to respond.
+fn select_trusted(
+    spec: &ForestSpec,
+    keys: &[OperatorPublicKey],
+    found: &[MachineAnswer],
+    pending: usize,
+) -> Option<DiscoveredForest> {
+    let is_majority = |count: usize| count * 2 > spec.machines.len();
+
+    let mut trusted = Vec::new();
+    for (document, copies) in found {
+        let Some(signer) = document.file().signer() else { continue };
+        let documents = found.iter().map(|(other, _)| other.content());
+        let agreeing = documents.filter(|other| {
+            other.instance == document.content().instance && other.operators.contains(&signer)
+        });
+        let has_majority = is_majority(agreeing.count());
+
+        // A single node could replay an earlier forest of this name, so it counts only if no majority answers.
+        let is_trusted = if has_majority {
+            keys.contains(&signer) || spec.operators.is_empty()
+        } else {
+            keys.contains(&signer) && pending == 0 && !is_majority(found.len())
+        };
+        if is_trusted {
+            trusted.push(DiscoveredForest {
+                document: document.clone(),
+                copies: copies.clone(),
+                has_majority,
+            });
+        }
+    }
+    trusted.into_iter().max_by_key(|forest| forest.document.content().counter)
 }

@@ -28,7 +28,8 @@ use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 
 use self::instances::{InstancePeriods, ahead_in_previous_instance, find_second_writer};
-use self::latest::{BackupSelection, SkippedBackup, find_latest};
+pub(crate) use self::latest::SkippedBackup;
+use self::latest::{BackupSelection, find_latest};
 use self::location::{BackupLocation, SpecReference, split_spec_reference};
 use crate::config::{load_spec, operator_key};
 use crate::error::CliError;

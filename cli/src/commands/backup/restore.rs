@@ -153,8 +153,8 @@ impl RestoreOperation<'_> {
 
         for (id, names) in &self.backup.ahead {
             change.target.summary.warnings.push(format!(
-                "backup {id} of the previous forest of this name has a higher last sequence in {}, so the latest may be \
-                 of a copy that lacks messages; to restore {id} instead, pass --from {}",
+                "backup {id} of the previous forest of this name has a higher last sequence in {}, so the latest backup \
+                 may lack messages; to restore {id} instead, pass --from {}",
                 sanitize::line(&format_name_list(names)),
                 quote_if_needed(&self.backup.reference_to(id))
             ));

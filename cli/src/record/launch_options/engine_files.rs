@@ -19,6 +19,10 @@ const FILE_REFERENCE_KEYS: [(&str, &str); 3] =
 /// Reads NimsForest's configuration files, including those that forest.yaml refers to. Their paths are recorded below a
 /// common directory, so that each keeps its position relative to forest.yaml, which is how NimsForest finds it.
 pub(super) fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliError> {
+    if paths.is_empty() {
+        return Ok(EngineFiles::default());
+    }
+
     let mut files: Vec<(PathBuf, String)> = Vec::new();
     for path in paths {
         let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))?;
@@ -29,28 +33,23 @@ pub(super) fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliErr
     else {
         let message =
             "one of the files must be forest.yaml, because NimsForest locates all other files relative to it";
-        return if files.is_empty() { Ok(EngineFiles::default()) } else { Err(CliError::usage(message)) };
+        return Err(CliError::usage(message));
     };
 
-    let mut levels_up = 0;
-    for reference in find_file_references(&text) {
-        let path = normalize(&forest_yaml.with_file_name(&reference));
+    let references = find_file_references(&text);
+    for reference in &references {
+        let path = normalize(&forest_yaml.with_file_name(reference));
         let text = read_engine_file(&path).map_err(|err| {
             let context = format!("{} refers to {}", forest_yaml.display(), reference.display());
             CliError { reason: Reason::Usage, ..err.context(context) }
         })?;
         files.push((path, text));
-        levels_up =
-            levels_up.max(reference.components().filter(|part| *part == Component::ParentDir).count());
     }
 
-    let mut parents = forest_yaml.ancestors().skip(1 + levels_up);
-    let base =
-        parents.find(|dir| files.iter().all(|(path, _)| path.starts_with(dir))).unwrap_or(Path::new("/"));
-
+    let base = common_directory(&forest_yaml, &references, &files);
     let mut engine_files = BTreeMap::new();
     for (path, text) in files {
-        let relative_path = path.strip_prefix(base).ok().and_then(Path::to_str);
+        let relative_path = path.strip_prefix(&base).ok().and_then(Path::to_str);
         let path = relative_path
             .ok_or_else(|| CliError::usage(format!("the path {} is not valid UTF-8", path.display())))?
             .to_owned();
@@ -59,13 +58,28 @@ pub(super) fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliErr
     EngineFiles::try_from(engine_files).map_err(|err| CliError::usage(err.to_string()))
 }
 
+/// Returns the lowest directory that contains all `files`, and above which none of the `references` climbs with `..`.
+fn common_directory(forest_yaml: &Path, references: &[PathBuf], files: &[(PathBuf, String)]) -> PathBuf {
+    let count_parents =
+        |path: &PathBuf| path.components().filter(|part| *part == Component::ParentDir).count();
+    let levels_up = references.iter().map(count_parents).max().unwrap_or_default();
+
+    let mut directories = forest_yaml.ancestors().skip(1 + levels_up);
+    let common = directories.find(|dir| files.iter().all(|(path, _)| path.starts_with(dir)));
+    common.unwrap_or(Path::new("/")).to_owned()
+}
+
 fn read_engine_file(path: &Path) -> Result<String, CliError> {
     let mut bytes = Vec::new();
     let result =
         File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
     result.map_err(|err| CliError::local_io("read", path, &err))?;
     if bytes.len() > MAX_FILE_BYTES {
-        return Err(CliError::usage(format!("{} is larger than 4 MiB", path.display())));
+        return Err(CliError::usage(format!(
+            "{} is larger than {} MiB",
+            path.display(),
+            MAX_FILE_BYTES >> 20
+        )));
     }
     String::from_utf8(bytes).map_err(|_| {
         let message = format!("{} is not UTF-8 text", path.display());

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use forest_basics::reason::Reason;
+use forest_core::backup_location::BackupId;
 use forest_core::diagnosis::suggested_command::quote_if_needed;
 use forest_core::keys::OperatorPublicKey;
 use forest_core::signed_document::ForestDocument;
@@ -12,6 +13,7 @@ use super::RestoreOperation;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
+use crate::observe::backup::SkippedBackup;
 use crate::observe::backup::{BackupContentArgs, OpenedBackup, describe_choices};
 use crate::sanitize;
 use crate::ui::table::shorten;
@@ -21,58 +23,80 @@ impl RestoreOperation<'_> {
     /// the operator can decide how far to go back.
     pub(super) fn require_newest(&self, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
         let OpenedBackup { skipped, lost, .. } = &*self.backup;
-        if skipped.is_empty() && lost.is_empty() {
+        if (skipped.is_empty() && lost.is_empty()) || self.is_resuming(cx) {
             return Ok(());
         }
 
-        let id = &self.backup.manifest.backup.id;
+        match skipped.iter().find(|newer| newer.is_usable()).or(skipped.first()) {
+            Some(newer) => Err(self.skipped_backup_error(newer, cx)),
+            None => Err(self.lost_messages_error(cx)),
+        }
+    }
+
+    /// Returns whether an earlier command has begun to restore this backup, so that the operator has chosen already.
+    fn is_resuming(&self, cx: &CliCommandContext<'_>) -> bool {
         let forest = &self.args.forest.id;
-        let current = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest));
-        if current
-            .is_ok_and(|document| document.unfinished_restore().is_some_and(|begun| begun.backup == *id))
-        {
-            return Ok(());
-        }
-
-        let command = |id, signer: Option<&OperatorPublicKey>| {
-            let mut options = vec![("--from", self.backup.reference_to(id))];
-            options.extend(signer.map(|key| ("--signer", key.to_string())));
-            cx.ui.command_with(&options)
+        let Ok(document) = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest))
+        else {
+            return false;
         };
+        document.unfinished_restore().is_some_and(|begun| begun.backup == self.backup.manifest.backup.id)
+    }
 
-        let mut losses = Vec::new();
-        for earlier in lost.values().collect::<BTreeSet<_>>() {
-            let names: Vec<_> = lost.keys().filter(|name| lost[*name] == *earlier).cloned().collect();
-            let names = sanitize::line(&format_name_list(&names));
-            losses
-                .push(format!("to go back to before the loss in {names}, run `{}`", command(earlier, None)));
-        }
+    fn lost_messages_error(&self, cx: &CliCommandContext<'_>) -> CliError {
+        let id = &self.backup.manifest.backup.id;
+        let message = format!(
+            "the latest backup {id} lacks messages that an earlier backup contains; nothing was changed"
+        );
 
-        let Some(newer) = skipped.iter().find(|newer| newer.is_usable()).or(skipped.first()) else {
-            let message = format!(
-                "the latest backup {id} was taken after a loss of messages that an earlier one has; nothing was changed"
-            );
-            losses.push(format!("to do without those messages, run `{}`", command(id, None)));
-            losses.push("with --stream, you can choose for each stream".to_owned());
-            return Err(CliError::usage(message).with_next(describe_choices(&losses)));
-        };
+        let mut choices = self.choices_before_losses(cx);
+        choices.push(format!("to do without those messages, run `{}`", self.command_for(id, None, cx)));
+        choices.push("with --stream, you can choose for each stream".to_owned());
+        CliError::usage(message).with_next(describe_choices(&choices))
+    }
 
+    fn skipped_backup_error(&self, newer: &SkippedBackup, cx: &CliCommandContext<'_>) -> CliError {
+        let id = &self.backup.manifest.backup.id;
         let message = format!("{}; nothing was changed", sanitize::line(&newer.cause.message));
-        let mut lines = Vec::new();
+
+        let mut choices = Vec::new();
         if newer.signer.as_ref().is_some_and(|key| !self.backup.trust.is_former_operator(key)) {
             let advice =
                 "to trust that key, list it under `operators` in a spec file that you pass as the forest";
-            lines.push(advice.to_owned());
+            choices.push(advice.to_owned());
         }
         if newer.is_usable() {
-            lines.push(format!(
-                "if you trust that backup, run `{}`",
-                command(&newer.id, newer.signer.as_ref())
-            ));
+            let command = self.command_for(&newer.id, newer.signer.as_ref(), cx);
+            choices.push(format!("if you trust that backup, run `{command}`"));
         }
-        lines.push(format!("to restore backup {id} instead, run `{}`", command(id, None)));
-        lines.extend(losses);
-        Err(CliError::new(newer.cause.reason, message).with_next(describe_choices(&lines)))
+        choices.push(format!("to restore backup {id} instead, run `{}`", self.command_for(id, None, cx)));
+        choices.extend(self.choices_before_losses(cx));
+        CliError::new(newer.cause.reason, message).with_next(describe_choices(&choices))
+    }
+
+    /// Returns one choice for each earlier backup that has messages which a stream has since lost.
+    fn choices_before_losses(&self, cx: &CliCommandContext<'_>) -> Vec<String> {
+        let lost = &self.backup.lost;
+        let mut choices = Vec::new();
+        for earlier in lost.values().collect::<BTreeSet<_>>() {
+            let names: Vec<_> = lost.keys().filter(|name| lost[*name] == *earlier).cloned().collect();
+            let names = sanitize::line(&format_name_list(&names));
+            let command = self.command_for(earlier, None, cx);
+            choices.push(format!("to go back to before the loss in {names}, run `{command}`"));
+        }
+        choices
+    }
+
+    /// Returns the present command line with the backup `id` in place of the selected one.
+    fn command_for(
+        &self,
+        id: &BackupId,
+        signer: Option<&OperatorPublicKey>,
+        cx: &CliCommandContext<'_>,
+    ) -> String {
+        let mut options = vec![("--from", self.backup.reference_to(id))];
+        options.extend(signer.map(|key| ("--signer", key.to_string())));
+        cx.ui.command_with(&options)
     }
 
     /// Returns the trusted key that has signed the backup's spec, unless it is an operator of `target`. Without it,

@@ -1,7 +1,9 @@
-//! Measures how many messages an external client can store per second in a stream with three replicas.
+//! Measures how many messages a client can store per second in a stream with three replicas.
 //!
 //! The forest and the reference both use TLS, and sync each message before they acknowledge it. A publish is cheaper on
 //! the stream's leader, so a round sends the same number of messages through each node.
+//!
+//! A client of the local port skips the ingress server, so the two rates of the forest show what that server costs.
 
 use std::time::Instant;
 
@@ -36,21 +38,28 @@ const LOADS: [Load; 2] = [
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!("== acknowledged messages of {} bytes per second, with three replicas", PAYLOAD.len());
-    let (_forest, login) = plant(&builds_to_compare()[0], &nats::server())?;
+    let (forest, login) = plant(&builds_to_compare()[0], &nats::server())?;
     let reference = ReferenceCluster::start()?;
     let forest_clients = connect_to_each_node(&login)?;
+    let local_clients = connect_to_each_local_port(&forest.run_morpheus(&["status", "bench"])?)?;
     let reference_clients = connect_to_each_node(&reference.login)?;
 
     for load in LOADS {
         let mut forest_rates = Vec::new();
+        let mut local_rates = Vec::new();
         let mut reference_rates = Vec::new();
         for _ in 0..PAIRS {
             forest_rates.push(measure_rate(&forest_clients, load)?);
+            local_rates.push(measure_rate(&local_clients, load)?);
             reference_rates.push(measure_rate(&reference_clients, load)?);
         }
 
-        let (measured, baseline) = (median(&mut forest_rates), median(&mut reference_rates));
-        println!("  {:>3} in flight: forest {measured:.0}, reference {baseline:.0}", load.publishers);
+        let [external, local, baseline] =
+            [forest_rates, local_rates, reference_rates].map(|mut rates| median(&mut rates));
+        println!(
+            "  {:>3} in flight: forest {external:.0}, its local port {local:.0}, reference {baseline:.0}",
+            load.publishers
+        );
     }
     Ok(())
 }
@@ -66,6 +75,19 @@ fn connect_to_each_node(login: &Value) -> anyhow::Result<Vec<BlockingJetStreamTe
         let client = BlockingJetStreamTestClient::connect_as(&serde_json::from_value(node_login)?);
 
         client.request(&format!("STREAM.CREATE.{STREAM}"), &json!({"name": STREAM, "num_replicas": 3}));
+        client.publish_numbered(STREAM, 1);
+        clients.push(client);
+    }
+    Ok(clients)
+}
+
+/// Returns one client for the local port of each node in the forest's `status`, which has already stored a message.
+fn connect_to_each_local_port(status: &Value) -> anyhow::Result<Vec<BlockingJetStreamTestClient>> {
+    let urls: Vec<String> = serde_json::from_value(status["client_urls"].clone())?;
+
+    let mut clients = Vec::new();
+    for url in urls {
+        let client = BlockingJetStreamTestClient::connect(&[url.trim_start_matches("nats://").parse()?]);
         client.publish_numbered(STREAM, 1);
         clients.push(client);
     }

@@ -1,4 +1,4 @@
-# Development commands. `make help` lists them, and CONTRIBUTING.md describes the test tiers.
+# Development commands. `make help` lists them, and tests/README.md describes the test tiers.
 
 # Recipes and scripts run binaries from target/, so a target directory from the environment is overridden.
 export CARGO_TARGET_DIR := $(CURDIR)/target

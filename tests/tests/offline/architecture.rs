@@ -290,7 +290,7 @@ fn imports_are_found_after_the_declaration_of_a_test_module() {
 fn paths_in_the_architecture_map_and_the_contributors_guide_exist() {
     let is_path = |span: &&str| span.contains("/src/") && !span.contains(char::is_whitespace);
 
-    for page in ["docs/ARCHITECTURE.md", "CONTRIBUTING.md"] {
+    for page in ["docs/ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md"] {
         let text = read(page);
         let paths: Vec<_> = text.split('`').filter(is_path).collect();
         assert!(!paths.is_empty(), "the search no longer finds the paths in {page}");

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Checks the dependencies for security advisories. Run `tools/install.sh deny` first. If the advisory database cannot be
-# downloaded within a minute, the script prints a warning and succeeds.
+# downloaded within a minute, the script prints a warning and succeeds. With --require, it fails instead.
 set -eu
 cd "$(dirname "$0")/.."
 deny=$(ls -d .tools/cargo-deny-*)
@@ -15,3 +15,4 @@ case $status in
     *) cause=$(grep -v '^$' "$output" | tail -n 1) ;;
 esac
 echo "advisories NOT checked: failed to download the advisory database ($cause)"
+[ "${1:-}" != --require ]

@@ -20,6 +20,18 @@ env:
 
 # No job restores a cache, so that nothing from another run can end up in a release.
 jobs:
+  advisories:
+    name: Check the dependencies for advisories
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the toolchain of rust-toolchain.toml
+        run: rustup toolchain install
+      - run: tools/install.sh deny && cargo fetch --locked && tools/advisories.sh --require
+
   build:
     name: Build ${{ matrix.target }}
     strategy:
@@ -118,7 +130,7 @@ jobs:
   publish:
     name: Attest and publish
     if: github.event_name == 'push'
-    needs: install
+    needs: [advisories, install]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

@@ -67,3 +67,40 @@ jobs:
           name: vm-logs-${{ strategy.job-index }}
           path: target/vm/kept
           if-no-files-found: ignore
+
+  # The last two jobs notice changes outside the repository.
+  advisories:
+    name: Check the dependencies for advisories
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the toolchain of rust-toolchain.toml
+        run: rustup toolchain install
+      - run: tools/install.sh deny && cargo fetch --locked && tools/advisories.sh --require
+
+  newest-server:
+    name: make test with the newest nats-server release
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the toolchain of rust-toolchain.toml
+        run: rustup toolchain install
+      - name: Download the release with the highest version
+        run: |
+          tag=$(gh release list --repo nats-io/nats-server --exclude-pre-releases --json tagName --jq '.[].tagName' | sort -V | tail -n 1)
+          mkdir -p .tools
+          gh release download "$tag" --repo nats-io/nats-server --pattern "nats-server-$tag-linux-amd64.tar.gz" --output - |
+            tar -xzO "nats-server-$tag-linux-amd64/nats-server" >".tools/nats-server-${tag#v}"
+          chmod +x ".tools/nats-server-${tag#v}"
+          echo "FOREST_TEST_NEWEST_NATS=${tag#v}" >>"$GITHUB_ENV"
+        env:
+          GH_TOKEN: ${{ github.token }}
+      - run: make test

@@ -4,8 +4,12 @@ use std::path::{Path, PathBuf};
 
 use crate::executables;
 
-/// The version of the newest nats-server in the tests, [`server`].
-pub const NEWEST_VERSION: &str = "2.15.1";
+/// The version of the newest nats-server in the tests, [`server`]. To try a later release, put it into `.tools/`, and
+/// name it in `FOREST_TEST_NEWEST_NATS` while the tests are compiled.
+pub const NEWEST_VERSION: &str = match option_env!("FOREST_TEST_NEWEST_NATS") {
+    Some(version) => version,
+    None => "2.15.1",
+};
 /// The version of the nats-server that can be upgraded directly to the newest, [`previous`].
 pub const PREVIOUS_VERSION: &str = "2.14.6";
 /// The version of the oldest supported nats-server in the tests, [`oldest_supported`].

@@ -44,7 +44,10 @@ fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
     let old = nats::oldest_supported();
     let (mut grove, engine, client) = start_node_with_stream(&new);
     wait_until("the registry entry records the engine version", || {
-        fs::read_to_string(&grove.registry).unwrap().contains("\"engine_version\": \"2.15.1\"").then_some(())
+        fs::read_to_string(&grove.registry)
+            .unwrap()
+            .contains(&format!("\"engine_version\": \"{}\"", nats::NEWEST_VERSION))
+            .then_some(())
     });
     executables::copy_executable(&old, &engine);
     // The running engine is unaffected, but `restart` and `check` report the downgrade.

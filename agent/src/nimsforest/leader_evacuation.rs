@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::streams::choose_leader;
+use forest_core::streams::{LeaderRefusal, choose_leader};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
@@ -26,7 +26,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Moves the leaders off `stopping_nodes`, all at once. NimsForest must be idle, and its input paused.
+/// Moves the leaders off `stopping_nodes`, which are in the order of their stops, all at once. NimsForest must be idle, and
+/// its input paused.
 ///
 /// Only the transfer of `RIVER` can cost a webhook, so it comes last, with webhooks held. They stay held until the result
 /// is dropped.
@@ -55,10 +56,12 @@ pub(super) async fn evacuate_leaders(
 /// Fails if a request times out or is rejected.
 pub(super) async fn leads_input(nats: &NatsClient, node: &str) -> NatsResult<bool> {
     let observers = hedge_request(|| streams::fetch_observers(nats)).await?;
-    let mut groups: Vec<_> = observers.into_iter().filter_map(|observer| observer.cluster).collect();
-    groups.push(nats.group_report(GroupName::stream(RIVER)).await?.group);
+    let mut groups = observers.into_iter().filter_map(|observer| observer.cluster);
+    let leads_observer = groups.any(|group| group.leader == node && !group.replicas.is_empty());
 
-    Ok(groups.iter().any(|group| group.leader == node && !group.replicas.is_empty()))
+    let river = nats.group_report(GroupName::stream(RIVER)).await?;
+    let has_successor = river.followers().any(|follower| !follower.is_suspect);
+    Ok(leads_observer || (river.group.leader == node && has_successor))
 }
 
 async fn evacuate_group(
@@ -97,12 +100,20 @@ async fn transfer_once(
 }
 
 /// Returns a follower that keeps running and may lead. There is no time to ask the followers themselves.
+///
+/// If those are all suspect, the first of `stopping_nodes` to stop hands over to a later one. Its server would otherwise
+/// pick a follower at random.
 pub(super) fn choose_successor<'a>(report: &'a GroupReport, stopping_nodes: &[&str]) -> Option<&'a str> {
     if report.group.desired.is_some() {
         return None;
     }
     let followers = report.followers().filter(|follower| !stopping_nodes.contains(&follower.node));
-    choose_leader(followers, 0).ok()
+    match choose_leader(followers, 0) {
+        Err(LeaderRefusal::Suspect) if stopping_nodes.first() == Some(&report.group.leader.as_str()) => {
+            choose_leader(report.followers(), 0).ok()
+        }
+        result => result.ok(),
+    }
 }
 
 #[cfg(test)]
@@ -123,5 +134,16 @@ mod tests {
 
         report.group.desired = Some(json!({}));
         assert_eq!(choose_successor(&report, &["n1"]), None);
+    }
+
+    #[test]
+    fn next_active_node_takes_over_rather_than_a_suspect_replica() {
+        let replicas = json!([{"name": "n2", "current": true}, {"name": "n3", "current": true}]);
+        let config = json!({"metadata": {"forest.suspect_replicas": "n2"}});
+        let report = json!({"cluster": {"leader": "n1", "replicas": replicas}, "config": config});
+        let report: GroupReport = serde_json::from_value(report).unwrap();
+
+        assert_eq!(choose_successor(&report, &["n1", "n3"]), Some("n3"));
+        assert_eq!(choose_successor(&report, &["n3", "n1"]), None);
     }
 }

@@ -155,6 +155,11 @@ impl<'a> OutputLeaderKeeper<'a> {
             self.retry_delay = INITIAL_RETRY_DELAY;
             return;
         };
+        // A node that stops repeats its notice every second, whatever the delay is.
+        if Instant::now() < self.next_attempt_at {
+            return tracing::debug!("failed again to move the leaders of {HUMUS} and {SOIL}: {err:#}");
+        }
+
         let message = format!(
             "failed to move the leaders of {HUMUS} and {SOIL}, so NimsForest can lose a write if a standby node \
              stops; retrying in {} s: {err:#}",
@@ -213,7 +218,7 @@ pub(super) fn list_successors<'a>(
         let followers = stream.followers.iter().map(|(node, _)| node.as_str());
         successors.extend(followers.filter(|node| *node != active_node));
     }
-    successors.retain(|node| stream.has_current_replica_on(node));
+    successors.retain(|node| stream.choose_leader([*node], None).is_ok());
     successors
 }
 
@@ -266,7 +271,11 @@ async fn announce_stop(settings: &AgentSettings) -> anyhow::Result<()> {
     let node = settings.node.as_str();
     let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await?;
 
-    let can_hand_over = |stream: &StreamStatus| stream.leader.as_deref() == Some(node) && stream.replicas > 1;
+    let can_hand_over = |stream: &StreamStatus| {
+        let has_successor =
+            stream.followers.iter().any(|(follower, _)| !stream.failed_replicas.contains(follower));
+        stream.leader.as_deref() == Some(node) && has_successor
+    };
     let mut failed_queries = 0;
     loop {
         match tokio::try_join!(fetch_output_streams(&nats), leads_input(&nats, node)) {
@@ -325,6 +334,13 @@ mod tests {
     fn stream_is_left_alone_during_an_election_and_a_change_of_replicas() {
         assert!(list_successors(&StreamStatus { leader: None, ..humus() }, "n3", None).is_empty());
         assert!(list_successors(&StreamStatus { is_reconfiguring: true, ..humus() }, "n3", None).is_empty());
+    }
+
+    #[test]
+    fn input_is_not_paused_for_a_replica_that_has_failed_verification() {
+        let stream = StreamStatus { failed_replicas: vec!["n3".to_owned()], ..humus() };
+
+        assert!(list_successors(&stream, "n3", Some("n1")).is_empty());
     }
 
     #[test]

@@ -75,6 +75,23 @@ impl MetaGroup {
     }
 }
 
+/// Fills in the names of replicas in `jsz` from `known_names`. Like the meta leader, a server that has started after the
+/// death of a peer knows only that peer's id.
+pub fn resolve_replica_names(jsz: &mut Jsz, known_names: &BTreeSet<String>) {
+    for stream in jsz.account_details.iter_mut().flat_map(|account| &mut account.stream_detail) {
+        let consumers = stream.consumer_detail.iter_mut().filter_map(|consumer| consumer.cluster.as_mut());
+        let peers = consumers.chain(&mut stream.cluster).flat_map(|group| &mut group.replicas);
+
+        // Unlike a server name, a placeholder contains spaces.
+        for peer in peers.filter(|peer| peer.name.contains(' ')) {
+            let id = voter_peer_id(&peer.name);
+            if let Some(name) = known_names.iter().find(|name| peer_id(name) == id) {
+                peer.name.clone_from(name);
+            }
+        }
+    }
+}
+
 /// Returns the Raft peer id of the server `name`: 8 characters derived from the SHA-256 of the name.
 pub fn peer_id(name: &str) -> String {
     const BASE62_ALPHABET: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
@@ -336,5 +353,18 @@ mod tests {
             None
         );
         assert_eq!(MetaGroup::from_jsz(&Jsz::default()), None);
+    }
+
+    #[test]
+    fn replica_on_a_dead_node_gets_its_name_from_its_peer_id() {
+        let unnamed = format!("Server name unknown at this time (peerID: {})", peer_id("n3"));
+        let stream = serde_json::json!({"cluster": {"leader": "n1", "replicas": [{"name": unnamed}]}});
+        let jsz = serde_json::json!({"account_details": [{"stream_detail": [stream]}]});
+        let mut jsz: Jsz = serde_json::from_value(jsz).unwrap();
+
+        resolve_replica_names(&mut jsz, &["n2", "n3"].map(str::to_owned).into());
+
+        let group = jsz.account_details[0].stream_detail[0].cluster.as_ref().unwrap();
+        assert_eq!(group.replicas[0].name, "n3");
     }
 }

@@ -23,6 +23,7 @@ use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResul
 use forest_jetstream::monitor::{MonitoringClient, check_all_caught_up};
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::ClusterObserver;
+use forest_jetstream::system;
 use futures::future::{BoxFuture, join_all, try_join_all};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -383,6 +384,7 @@ impl StreamInventoryGatherer {
             });
         }
 
+        let node_ids = self.context.observed.borrow().share.peers().node_ids();
         let mut responses = StreamServerResponses::default();
         if let Ok(reader) = &reader {
             responses.routed_servers.clone_from(&reader.routed);
@@ -390,7 +392,8 @@ impl StreamInventoryGatherer {
         for (node_id, result) in join_all(reads).await {
             let (error, may_be_running) = match result {
                 Ok(jsz) if jsz.disabled => ("JetStream is not enabled".to_owned(), false),
-                Ok(jsz) => {
+                Ok(mut jsz) => {
+                    system::resolve_replica_names(&mut jsz, &node_ids);
                     responses.servers.insert(node_id, jsz);
                     continue;
                 }

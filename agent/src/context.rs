@@ -1,4 +1,4 @@
-//! What most of the daemon's tasks need: the settings, the node's current state, and a connection to its server.
+//! The common inputs of the daemon's tasks: the settings, the node's current state, and a connection to its server.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -75,7 +75,7 @@ pub struct FailoverInputs<'a> {
     /// NimsForest's streams and consumers, and the leader lease stream. Other nodes than the lease holder query them
     /// only while the holder is down.
     pub contents: Option<&'a NimsforestStreamAndConsumerState>,
-    /// What the servers report on their own replicas of those streams, if a leader may have to be chosen.
+    /// The reports of the servers on their own replicas of those streams, if a leader may have to be chosen.
     pub replicas: Option<&'a StreamInventory>,
     /// Whether a transfer should still wait for a replica that counts as current but lacks the newest messages.
     pub awaits_copies: bool,

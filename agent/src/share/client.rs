@@ -54,7 +54,7 @@ pub struct ShareClient {
     verified: Arc<Mutex<VerifiedShareState>>,
 }
 
-/// What one read of the registry's directory found. Nothing in it has been verified.
+/// The result of one read of the registry's directory. Nothing in it has been verified.
 pub struct RegistryRead {
     pub file: Result<ParsedFile<Registry>, FileReadError>,
     /// The names of the corrupt copies that were moved aside.

@@ -44,7 +44,7 @@ pub struct SignedDocumentStore {
     is_rejoining: bool,
 }
 
-/// What this process has seen of an open forest.
+/// This process's observations of an open forest.
 #[derive(Debug, Default)]
 struct OpenForestHistory {
     /// Whether the last valid document on the share was a closed one, whose loss must not open the forest again.

@@ -225,7 +225,8 @@ impl ReconcileStep for EngineReconcileStep {
     }
 
     fn after_change(before: &ObservedNodeState, after: &ObservedNodeState) -> Vec<StepRequest> {
-        let (config, binary) = (before.written_config_counter, before.engine.binary_identity);
+        let config = before.written_config_counter;
+        let binary = before.engine.binary_identity;
         let has_config_changed = config.is_some() && after.written_config_counter != config;
         let has_binary_changed = binary.is_some() && after.engine.binary_identity != binary;
 

@@ -115,7 +115,7 @@ impl ReconcileStepCheckOutcome {
     }
 }
 
-/// What a step needs from the reconciler without waiting for the next pass.
+/// A request of a step to the reconciler, which cannot wait for the next pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StepRequest {
     /// Its earlier failures no longer matter, so the next check that finds drift may apply it.

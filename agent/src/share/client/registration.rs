@@ -221,7 +221,7 @@ struct RegistrationJob {
     owner: ProcessIdentity,
 }
 
-/// What a registration has computed so far. An update computes its change again each time that it reads the file.
+/// The intermediate result of a registration. An update computes its change again each time that it reads the file.
 struct RegistrationProgress {
     action: RegistryEntryAction,
     /// The registry as the latest computation would leave it.

@@ -45,7 +45,7 @@ const REFUSAL_REASONS: [Reason; 4] = [
     Reason::StoreEncryption,
 ];
 
-/// What ends the wait for a node's server configuration.
+/// The condition that ends the wait for a node's server configuration.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ConfigWait {
     UntilApplied,

@@ -9,7 +9,7 @@ use super::suspicion::failed_replicas;
 use super::{InventoryReplica, ReplicaState};
 use crate::nats::monitor::{JetStreamMetadata, RaftPeer};
 
-/// What is known about a replica that could take over.
+/// The known state of a replica that could take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderCandidate<'a> {
     /// The node that hosts the replica.

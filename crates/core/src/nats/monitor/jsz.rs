@@ -244,7 +244,7 @@ pub struct StreamDetail {
     pub state: StreamState,
     /// The stream's leader and replicas. `None` on a standalone server.
     pub cluster: Option<RaftGroup>,
-    /// Empty unless the request has `consumers=true`. The configurations are [packed](ConsumerConfig::unpacked).
+    /// Empty unless the request has `consumers=true`. The configurations are [packed](super::ConsumerConfig::unpacked).
     #[serde(deserialize_with = "lean_consumers")]
     pub consumer_detail: Vec<ConsumerInfo>,
     /// The name of the stream's Raft group. `None` unless the request has `raft=true`.

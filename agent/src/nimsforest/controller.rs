@@ -708,9 +708,7 @@ impl NimsforestFailoverController {
     fn report_kept_leaderships(&self, inputs: &FailoverInputs<'_>) {
         for description in describe_kept_leaderships(inputs) {
             let forest = &self.context.settings.forest;
-            let message = format!(
-                "NimsForest starts although {description}; run `morpheus stream verify {forest} --repair`"
-            );
+            let message = format!("NimsForest starts although {description}; run `morpheus doctor {forest}`");
             tracing::warn!("{message}");
             // Sending fails only while the agent shuts down.
             let _ = self.events.send(message);

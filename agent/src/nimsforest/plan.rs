@@ -13,7 +13,7 @@
 //!
 //! - It never starts while another instance runs, or on a node that is not a current member of the meta group.
 //! - It starts only after its old consumers have been deleted and the standby server has transferred its leaderships.
-//!   `output_leaders` takes two of them back afterwards. A leadership stays if only damaged replicas could take it.
+//!   `output_leaders` takes two of them back afterwards. A leadership stays if no available peer has an intact replica.
 //! - Only the lease holder deletes consumers or changes replicas.
 //! - No stream loses a replica while NimsForest runs, and the streams that it writes to gain none.
 //! - `decomposer` is never deleted, and no server is peer-removed.

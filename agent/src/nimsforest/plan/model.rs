@@ -359,16 +359,19 @@ impl ForestPropertyTestModel {
                 assert!(self.observers == 0 && self.bound.is_none());
                 assert!(node.shutdown_deadline.is_none(), "started during a shutdown");
                 // Neither a leaving node nor one that is presumed down is a candidate for leadership.
-                let candidates = (self.quorum_nodes().intersection(&self.remaining_nodes()))
-                    .filter(|candidate| !node.presumed_down.contains_key(*candidate))
-                    .count();
+                let mut candidates = &self.quorum_nodes() & &self.remaining_nodes();
+                candidates.retain(|other| other != name && !node.presumed_down.contains_key(other));
                 assert!(
-                    self.leader != name || candidates < 2,
+                    self.leader != name || candidates.is_empty(),
                     "started on the meta leader although another node could lead"
                 );
-                let is_led_here =
-                    |stream: &StreamStatus| stream.leader.as_deref() == Some(name) && stream.replicas > 1;
-                assert!(!self.streams.iter().any(is_led_here));
+                for stream in self.streams.iter().filter(|stream| stream.leader.as_deref() == Some(name)) {
+                    assert!(
+                        !candidates.iter().any(|candidate| stream.has_replica_on(candidate)),
+                        "started on the leader of {} although another node could lead",
+                        stream.name
+                    );
+                }
                 (node.process, node.next_process) =
                     (RunningEngineKind::Nothing, Some((RunningEngineKind::Nimsforest, self.now + 2)));
             }
@@ -584,6 +587,56 @@ fn successor_of_a_node_that_shuts_down_does_not_wait_for_the_lease_to_expire() {
     assert!(elapsed <= LEASE_TTL / 2, "{elapsed:?}");
 }
 
+/// A fault, the number of steps before it, the order of the nodes in those steps, and whether they lose acknowledgements.
+type ScheduledFault = (TestInjectedFault, u32, u64, bool);
+
+/// Injects `faults` into a forest of `count` nodes, repairs every node, and asserts that the forest recovers.
+fn assert_recovers(count: usize, clock_drift: &[i32], faults: &[ScheduledFault]) {
+    let mut forest = ForestPropertyTestModel::new(count, clock_drift);
+    for (fault, steps, order, ack_lost) in faults {
+        for step in 0..*steps {
+            forest.step(order.wrapping_add(step.into()), *ack_lost && step % 3 == 0);
+        }
+        forest.inject(fault);
+    }
+
+    while forest.nodes.values().any(|node| node.up && node.shutdown_deadline.is_some()) {
+        forest.step(0, false);
+    }
+    for n in 0..forest.nodes.len() {
+        forest.inject(&TestInjectedFault::BootHost(n));
+        forest.inject(&TestInjectedFault::Reconnect(n));
+    }
+    for step in 0..MAX_RECOVERY_STEPS {
+        forest.step(step.into(), false);
+    }
+
+    assert_eq!(forest.active_nodes().len(), 1, "{forest:#?}");
+    assert!(forest.leaving_node.is_none(), "{forest:#?}");
+    let too_few_nodes = forest.nodes.len() < MIN_NODES_FOR_FAILOVER;
+    let active = forest.active_nodes()[0].clone();
+    for stream in &forest.streams {
+        assert_eq!(stream.replicas, if too_few_nodes { 1 } else { 3 });
+        assert!(!too_few_nodes || stream.leader.as_ref() == Some(&active), "{forest:#?}");
+    }
+}
+
+#[test]
+fn forest_recovers_when_the_only_available_peer_has_no_replicas() {
+    use TestInjectedFault::{Join, KillHost, Partition, Reconnect, RestartAgent, ShutDown};
+
+    let faults = [
+        (ShutDown(3), 0, 0, false),
+        (Join, 4, 2, false),
+        (KillHost(1), 0, 0, false),
+        (Partition(2), 0, 0, false),
+        (Reconnect(4), 19, 0, false),
+        (RestartAgent(2), 49, 0, false),
+    ];
+
+    assert_recovers(4, &[0; 4], &faults);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(sampling::case_count(100)))]
     #[test]
@@ -592,30 +645,6 @@ proptest! {
         clock_drift in proptest::collection::vec(-10i32..10, 5),
         faults in proptest::collection::vec((fault(), 0u32..60, any::<u64>(), proptest::bool::weighted(0.1)), 0..25),
     ) {
-        let mut forest = ForestPropertyTestModel::new(count, &clock_drift);
-        for (fault, steps, order, ack_lost) in &faults {
-            for step in 0..*steps {
-                forest.step(order.wrapping_add(step.into()), *ack_lost && step % 3 == 0);
-            }
-            forest.inject(fault);
-        }
-        while forest.nodes.values().any(|node| node.up && node.shutdown_deadline.is_some()) {
-            forest.step(0, false);
-        }
-        for n in 0..forest.nodes.len() {
-            forest.inject(&TestInjectedFault::BootHost(n));
-            forest.inject(&TestInjectedFault::Reconnect(n));
-        }
-        for step in 0..MAX_RECOVERY_STEPS {
-            forest.step(step.into(), false);
-        }
-        prop_assert_eq!(forest.active_nodes().len(), 1, "{:#?}", forest);
-        prop_assert!(forest.leaving_node.is_none(), "{:#?}", forest);
-        let too_few_nodes = forest.nodes.len() < MIN_NODES_FOR_FAILOVER;
-        let active = forest.active_nodes()[0].clone();
-        for stream in &forest.streams {
-            prop_assert_eq!(stream.replicas, if too_few_nodes { 1 } else { 3 });
-            prop_assert!(!too_few_nodes || stream.leader.as_ref() == Some(&active), "{:#?}", forest);
-        }
+        assert_recovers(count, &clock_drift, &faults);
     }
 }

@@ -210,6 +210,12 @@ impl HeldMessageRelay {
                 moved += whole_queue.release_batch(&nats, limit).await?;
             }
 
+            if moved == 0 && held_count > 0 {
+                // An earlier leader of HELD may have lacked the messages that were set aside.
+                for queue in built_in_queues.iter_mut().chain([&mut whole_queue]) {
+                    queue.has_old_messages = true;
+                }
+            }
             if moved == 0 {
                 tokio::select! {
                     _ = timeout(IDLE_POLL_INTERVAL, notices.next()) => {}

@@ -205,6 +205,7 @@ fn waiting_messages_are_processed_after_restarts_of_one_node() {
     messages_for_a_tree_in_forest_yaml_are_set_aside_and_unwatched_ones_are_not(&forest);
     nimsforest_whose_observers_were_deleted_is_restarted_and_processes_the_waiting_payments(&forest);
     payment_is_released_ahead_of_the_backlog_of_another_subject(&mut forest);
+    old_payment_is_released_although_it_appears_after_a_new_one(&forest);
     assert_restarts_lose_no_payment(&forest, &[1], round_count(4, 20));
 }
 
@@ -250,6 +251,18 @@ fn payment_is_released_ahead_of_the_backlog_of_another_subject(forest: &mut Nims
     forest.wait_for_tasks(1, &[2]);
     let first_unwatched = json!({"seq": next_seq, "next_by_subj": "river.unwatched"});
     assert_eq!(request(forest, 1, "STREAM.MSG.GET.RIVER", &first_unwatched)["message"]["seq"], next_seq + 1);
+}
+
+/// This happens when a complete replica takes over from a leader of HELD that lacks the payment.
+fn old_payment_is_released_although_it_appears_after_a_new_one(forest: &NimsforestFixture) {
+    let held_count = || request(forest, 1, "STREAM.INFO.HELD", &json!({}))["state"]["messages"].take();
+    wait_for_value("nothing is held", held_count, |count| *count == 0);
+    hold_messages(forest, &["held.new.river.stripe.webhook"], 3);
+    forest.wait_for_tasks(1, &[3]);
+
+    hold_messages(forest, &["held.old.river.stripe.webhook"], 4);
+
+    forest.wait_for_tasks(1, &[4]);
 }
 
 fn nimsforest_whose_observers_were_deleted_is_restarted_and_processes_the_waiting_payments(

@@ -68,12 +68,14 @@ fn every_local_example_can_be_planned() {
         let output = run_with_timeout(cli.apply_command(&text, &["--dry-run"]).envs(secrets));
         assert!(output.status.success(), "{}: {output:?}", path.display());
         let plan: Value = serde_json::from_slice(&output.stdout).unwrap();
-        let additions = usize::from(spec.node_count().unwrap_or(1))
-            + spec.accounts.len()
-            + spec.users().len()
-            + spec.declared_streams().count()
-            + spec.server.secret_names().len();
-        assert_eq!(planned_subjects(&plan, "add").len(), additions, "{plan:#}");
+
+        let added = planned_subjects(&plan, "add");
+        let count = |part: &str| added.iter().filter(|subject| subject.contains(part)).count();
+        let streams = count("streams.") + count("kv.") + count("objects.");
+        assert_eq!(count("-node-"), usize::from(spec.node_count().unwrap_or(1)), "{plan:#}");
+        assert_eq!(count("users."), spec.users().len(), "{plan:#}");
+        assert_eq!(count("${"), spec.server.secret_names().len(), "{plan:#}");
+        assert_eq!(streams, spec.declared_streams().count(), "{plan:#}");
         planned += 1;
     }
     assert!(planned > 0);

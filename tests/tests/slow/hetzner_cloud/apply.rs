@@ -33,7 +33,7 @@ fn plan_of_the_nimsforest_example_shows_the_price_and_orders_nothing_without_con
         |flags: &[&str]| run_command(apply_command(&cli, spec, flags).env("ANTHROPIC_API_KEY", "canary"));
 
     let plan = apply(&["--dry-run"]).assert_exit_code(0).stdout;
-    assert_eq!(plan.matches("cpx22 in fsn1").count(), 3, "{plan}");
+    assert!(plan.contains("nims-node-1, nims-node-2, nims-node-3 (cpx22 in fsn1)"), "{plan}");
     assert!(plan.contains("EUR") && !plan.contains("canary"), "{plan}");
     assert_matches_schema("change", &apply(&["--json"]).assert_exit_code(2).json());
     assert_eq!(cloud.api.project().count_requests("POST", "/servers"), 0);

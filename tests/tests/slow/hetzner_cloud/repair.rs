@@ -183,7 +183,7 @@ fn agent_with_an_unlisted_key_is_not_believed_until_repair_has_asked_its_machine
         std::fs::remove_file(machine.disk_dir().join("var-lib/forest-agent/node.key")).unwrap();
         signal(machine.pid(), Signal::HUP);
     });
-    wait_for_value("the new key is refused", status, |status| status.stdout.contains("lists another key"));
+    wait_for_value("the new key is refused", status, |status| status.stdout.contains("has lost the key"));
     cli.run(&["node", "repair", "grove", "--yes", "--timeout", "5m"]).assert_exit_code(0);
 
     wait_for_value("the forest is healthy", status, |status| status.code == Some(0));

@@ -67,10 +67,7 @@ impl ClientEffects {
             lines.push(format!("these addresses go away: {}", self.removed_addresses.join(", ")));
         }
         if !self.managed_hostnames.is_empty() {
-            lines.push(format!(
-                "morpheus keeps the DNS records of {} current",
-                self.managed_hostnames.join(", ")
-            ));
+            lines.push(format!("the DNS records of {} follow the nodes", self.managed_hostnames.join(", ")));
         }
         if !self.unmanaged_hostnames.is_empty() && !self.removed_addresses.is_empty() {
             lines.push(format!(

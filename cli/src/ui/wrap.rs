@@ -61,8 +61,8 @@ fn wrap_lines(text: &str, width: usize, is_selected: impl Fn(&str) -> bool) -> S
     text.split('\n').map(wrap_line).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns `prefix` followed by `sentence`, whose further lines are indented by `indent` spaces. A line exceeds `width` only
-/// if a single word or a command in backticks does.
+/// Returns `prefix` followed by `sentence`, whose further lines are indented by `indent` spaces. A word or a command in
+/// backticks that fits only with less indentation gets less, because the terminal would break it.
 pub(crate) fn wrap_after(prefix: &str, sentence: &str, indent: usize, width: usize) -> String {
     let mut is_in_command = false;
     let words = sentence.split(|character| {
@@ -74,9 +74,15 @@ pub(crate) fn wrap_after(prefix: &str, sentence: &str, indent: usize, width: usi
     let mut column = prefix.chars().count();
     for (position, word) in words.enumerate() {
         let length = word.chars().count();
-        if position > 0 && length > 0 && column + 1 + length > width {
+        let needs_own_line = if position == 0 {
+            !prefix.trim().is_empty() && column + length > width && length <= width
+        } else {
+            length > 0 && column + 1 + length > width
+        };
+
+        if needs_own_line {
             wrapped.truncate(wrapped.trim_end().len());
-            column = indent;
+            column = width.checked_sub(length).map_or(indent, |room| room.min(indent));
             wrapped.push_str(&format!("\n{:column$}", ""));
         } else if position > 0 {
             wrapped.push(' ');
@@ -132,6 +138,15 @@ mod tests {
             wrap("note: first run `morpheus node repair grove`, and then wait for it", 24),
             "note: first run\n      `morpheus node repair grove`,\n      and then wait for\n      it"
         );
+    }
+
+    #[test]
+    fn word_gets_less_indentation_if_it_then_fits() {
+        assert_eq!(
+            wrap("note: see bot.example.org/shop now", 24),
+            "note: see\n    bot.example.org/shop\n      now"
+        );
+        assert_eq!(wrap("note: bot.example.org/shop", 24), "note:\n    bot.example.org/shop");
     }
 
     #[test]

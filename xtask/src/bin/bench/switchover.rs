@@ -1,5 +1,5 @@
-//! Measures what the senders of webhooks notice of `morpheus node promote`, on three NimsForest nodes in the simulated
-//! cloud. It needs root and Apache.
+//! Measures what the senders of webhooks notice of `morpheus node promote` and of a rolling restart, on three NimsForest
+//! nodes in the simulated cloud. It needs root and Apache.
 //!
 //! Each run plants a forest of its own, so the builds alternate without competing for the machine.
 
@@ -78,8 +78,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut impacts: Vec<Vec<SwitchoverImpact>> = builds.iter().map(|_| Vec::new()).collect();
     for run in 1..=run_count {
         for (build, runs) in builds.iter().zip(&mut impacts) {
-            let impact = SwitchoverImpact::of(&measure(build)?);
+            let [switchover, restart] = measure(build)?;
+            let impact = SwitchoverImpact::of(&switchover);
             impact.print(&format!("{}, run {run}", build.name));
+            print_restart(&restart);
             runs.push(impact);
         }
     }
@@ -90,6 +92,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
     print_ratio(&medians);
     Ok(())
+}
+
+fn print_restart(stats: &WebhookLoadStats) {
+    println!(
+        "    then a rolling restart: slowest request {:5.2} s  refused {} of {}",
+        stats.slowest_request().as_secs_f64(),
+        stats.refused_count(),
+        stats.refused_count() + stats.accepted().len()
+    );
 }
 
 fn print_ratio(medians: &[SwitchoverImpact]) {
@@ -109,8 +120,8 @@ fn print_ratio(medians: &[SwitchoverImpact]) {
     }
 }
 
-/// Plants a forest with `build`, and promotes a standby node while webhooks arrive at every node.
-fn measure(build: &BenchmarkedBinaries) -> anyhow::Result<WebhookLoadStats> {
+/// Plants a forest with `build`. Returns the webhooks of all nodes during a promotion, and then during a rolling restart.
+fn measure(build: &BenchmarkedBinaries) -> anyhow::Result<[WebhookLoadStats; 2]> {
     let forest = CloudForest::plant(build)?;
     let transport = forest.deploy_shop()?;
 
@@ -130,11 +141,14 @@ fn measure(build: &BenchmarkedBinaries) -> anyhow::Result<WebhookLoadStats> {
     warm_up.wait_for_more();
     let _ = warm_up.stop();
 
-    let sender = start_sender();
-    sender.wait_for_more();
-    forest.run(&format!("node promote grove {standby} --timeout 5m"))?;
-    sender.wait_for_more();
-    Ok(sender.stop())
+    let run_under_load = |line: &str| -> anyhow::Result<WebhookLoadStats> {
+        let sender = start_sender();
+        sender.wait_for_more();
+        forest.run(&format!("{line} --timeout 5m"))?;
+        sender.wait_for_more();
+        Ok(sender.stop())
+    };
+    Ok([run_under_load(&format!("node promote grove {standby}"))?, run_under_load("node restart grove")?])
 }
 
 /// A forest `grove` of three NimsForest nodes. Dropping it removes its cloud.

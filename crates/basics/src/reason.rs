@@ -465,6 +465,10 @@ reasons! {
     NimsforestScriptError = "nimsforest_script_error",
         "if the script should handle that event, fix it and deploy it with `morpheus apply -f FILE`; the warning ends a \
          minute after the last such line";
+    /// NimsForest has logged that a nim failed or a reply was not sent, often because of a wrong key. It retries neither.
+    NimsforestEventFailed = "nimsforest_event_failed",
+        "fix the quoted cause; to replace a key or a token, export it, and run `morpheus env FOREST NAME` and \
+         `morpheus node restart FOREST`; the warning ends a minute after the last such line";
     /// Another process uses the port for NimsForest's webhooks or its management API.
     NimsforestPortTaken = "nimsforest_port_taken",
         "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port (8225 cannot be changed), \

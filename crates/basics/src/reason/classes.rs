@@ -70,6 +70,7 @@ impl Reason {
                 // Only a log line shows these, and a client or a sender can cause one.
                 | Self::StoreErrorLogged
                 | Self::NimsforestScriptError
+                | Self::NimsforestEventFailed
                 | Self::NimsforestUndecodableMessage
                 // The agent recovers by itself, and only an upgrade ends a panic that recurs.
                 | Self::AgentPanicked

@@ -54,6 +54,18 @@ fn is_script_error(message: &str) -> bool {
         && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error in process()"))
 }
 
+/// Returns whether `message` reports that a nim of forest.yaml got no answer for an event, usually from the AI service.
+fn is_nim_error(message: &str) -> bool {
+    message.starts_with("[Nim:")
+        && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error processing: "))
+}
+
+/// Returns whether `message` reports that Telegram did not accept a reply.
+fn is_unsent_reply(message: &str) -> bool {
+    message.starts_with("[TelegramSongbird] ")
+        && message.split_once(": ").is_some_and(|(_, text)| text.starts_with("Failed to send message: "))
+}
+
 /// Returns whether `message` reports a write to `HUMUS` or `KV_SOIL` that got no response. NimsForest never repeats it.
 fn is_lost_write(message: &str) -> bool {
     let Some((component, text)) = message.split_once("] ") else { return false };
@@ -92,7 +104,7 @@ fn is_undecodable(message: &str) -> bool {
 pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
     let message = message_of(line);
     let prefixes = [WARNING_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
-    if is_undecodable(message) || is_script_error(message) || is_lost_write(message) {
+    if EVENT_PROBLEMS.iter().any(|problem| (problem.matches)(message)) {
         ChildLogLineRetentionClass::Recurring
     } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) || message.starts_with(SONGBIRD_START_PREFIX) {
         ChildLogLineRetentionClass::Warning
@@ -181,7 +193,7 @@ const STARTUP_PROBLEMS: [LoggedProblem; 5] = [
 ];
 
 /// The problems with single events, in order of severity. Their reasons must be advisory.
-const EVENT_PROBLEMS: [LoggedProblem; 3] = [
+const EVENT_PROBLEMS: [LoggedProblem; 5] = [
     LoggedProblem {
         matches: is_undecodable,
         reason: Reason::NimsforestUndecodableMessage,
@@ -191,6 +203,16 @@ const EVENT_PROBLEMS: [LoggedProblem; 3] = [
         matches: is_script_error,
         reason: Reason::NimsforestScriptError,
         summary: "NimsForest has logged that a script failed, and it drops such an event",
+    },
+    LoggedProblem {
+        matches: is_nim_error,
+        reason: Reason::NimsforestEventFailed,
+        summary: "NimsForest has logged that a nim failed, and it drops such an event",
+    },
+    LoggedProblem {
+        matches: is_unsent_reply,
+        reason: Reason::NimsforestEventFailed,
+        summary: "NimsForest has logged that it could not send a reply, which it does not repeat",
     },
     LoggedProblem {
         matches: is_lost_write,
@@ -263,6 +285,8 @@ mod tests {
             ),
             ("[Forest] Warning: failed to create source hook: path is required", Reason::NimsforestRuntime),
             ("[Tree:shop] Error in process(): process function not defined", Reason::NimsforestScriptError),
+            ("[Nim:chat] Error processing: error calling brain: status 401", Reason::NimsforestEventFailed),
+            ("[TelegramSongbird] bot: Failed to send message: status 401", Reason::NimsforestEventFailed),
             ("[WebhookServer] Server error: listen tcp 127.0.0.1:8081: in use", Reason::NimsforestPortTaken),
             ("[API] Server error: listen tcp 127.0.0.1:8080: in use", Reason::NimsforestPortTaken),
             (

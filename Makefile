@@ -23,7 +23,7 @@ NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not 
 	`morpheus plant ssh`
 
 .PHONY: help build install demo check test test-system test-slow test-full test-live sweep vm lint fmt doc deny tools manual \
-	book pictures alerts bench fuzz dist installed fresh newcomer prerequisites require-linux require-root build-dev build-tests
+	book pictures alerts bench fuzz dist installed fresh prerequisites require-linux require-root build-dev build-tests
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -140,9 +140,6 @@ installed: require-root dist ## install, use and remove those packages on a Debi
 
 fresh: require-root ## run `make demo` and `make test` as an ordinary user on a minimal Debian (SUITE="bookworm trixie")
 	tools/fresh.sh test $(SUITE)
-
-newcomer: require-root ## run the README's commands on a minimal Debian and record them in docs/transcripts
-	tools/fresh.sh newcomer $(SUITE)
 
 build-dev: require-linux prerequisites
 	$(BUILD_DEV) --bins --examples

@@ -32,7 +32,7 @@ pub(super) struct DemoSandbox {
 }
 
 impl DemoSandbox {
-    /// Creates the demo's temporary directory and the links in `target/bin`, which stay for the README's commands. Fails
+    /// Creates the demo's temporary directory and the links in `target/bin`, which stay for the tutorial's commands. Fails
     /// if morpheus or forest-agent has not been built.
     pub(super) fn new(server: &Path) -> anyhow::Result<Self> {
         // The paths are compared with /proc/PID/exe, which contains no symbolic links.

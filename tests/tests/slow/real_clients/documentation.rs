@@ -1,7 +1,8 @@
 //! Follows the README, the tutorial and the production guide as a reader would.
 //!
-//! Each line of an `sh` block is a command. It must succeed, unless its comment ends in "exits with CODE". A block whose
-//! introduction ends in "as `NAME`:" is saved as that file.
+//! Each line of an `sh` block is a command, and so is each line of a `console` block that starts with a prompt. It must
+//! succeed, unless its comment ends in "exits with CODE". A block whose introduction ends in "as `NAME`:" is saved as that
+//! file.
 
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
@@ -23,12 +24,14 @@ use super::programs::test_file;
 use crate::common::backup::stored_message_count;
 use crate::common::cli_host::LocalForestCliFixture;
 
-/// Commands that build or download programs, which the tests provide instead. `make newcomer` runs `make demo`.
+/// Commands that build or download programs, which the tests provide instead. `make fresh` runs `make demo`.
 /// The `nats` CLI is skipped too, because the tests do not install it.
 const SKIPPED_COMMANDS: [&str; 3] = ["make ", "python3 -m venv ", "nats "];
 /// Commands that a reader would repeat during an election, or while the first scheduled backup is running.
 const RETRIED_COMMANDS: [&str; 4] =
     ["morpheus status ", "morpheus doctor ", "morpheus stream list ", "morpheus backup create "];
+/// The exit code of `timeout` when it has stopped its command.
+const TIMEOUT_EXIT_CODE: i32 = 124;
 
 fn read_page(path: &str) -> String {
     fs::read_to_string(test_file(&format!("../{path}"))).unwrap()
@@ -55,10 +58,13 @@ fn follow_page(page: &str, home: &Path, shell: impl Fn() -> Command) -> String {
         if let Some(name) = file_name(introduction) {
             fs::write(home.join(name), contents).unwrap();
         }
-        if language != "sh" {
-            continue;
-        }
-        for line in contents.lines() {
+
+        let commands = contents.lines().filter_map(|line| match language {
+            "sh" => Some(line),
+            "console" => line.strip_prefix("$ "),
+            _ => None,
+        });
+        for line in commands {
             if line.starts_with("export ") {
                 prelude.extend([line, "\n"]);
             } else if !SKIPPED_COMMANDS.iter().any(|start| line.starts_with(start)) {
@@ -80,40 +86,50 @@ fn file_name(introduction: &str) -> Option<&str> {
 
 fn run_line(line: &str, command: &mut Command) -> CapturedCommandOutput {
     println!("$ {line}");
-    let expected = line.rsplit_once("exits with ").map_or(0, |(_, code)| code.parse().unwrap());
+    let usual_code = if line.starts_with("timeout ") { TIMEOUT_EXIT_CODE } else { 0 };
+    let expected = line.rsplit_once("exits with ").map_or(usual_code, |(_, code)| code.parse().unwrap());
     if RETRIED_COMMANDS.iter().any(|start| line.starts_with(start)) {
         return wait_for_value(line, || run_command(command), |output| output.code == Some(expected));
     }
     run_command(command).assert_exit_code(expected)
 }
 
-fn follow_page_with_local_forest(path: &str) -> String {
-    let cli = LocalForestCliFixture::new();
-    let home = cli.state.path();
-    follow_page(&read_page(path), home, || {
-        let mut shell = Command::new("/bin/sh");
-        shell.env_clear().env("HOME", home).env("XDG_STATE_HOME", home);
-        shell.env("PATH", format!("{}/bin:/usr/bin:/bin", home.display()));
-        shell
-    })
-}
-
 #[test]
 #[ignore = "slow: make test-slow"]
-fn readme_commands_plant_back_up_and_tear_down_the_forest_of_its_spec() {
-    let transcript = follow_page_with_local_forest("README.md");
+fn readme_leads_from_three_ssh_machines_to_a_finished_job() {
+    let machines = SimulatedSshMachines::new(3);
+    let readme = read_page("README.md");
+    let (_, section) = readme.split_once("## NATS on three machines over ssh").unwrap();
+    let (section, _) = section.split_once("\n## ").unwrap();
+    let shell = || {
+        let mut shell = machines.command("/bin/sh");
+        shell.env_remove("MORPHEUS_CONFIG").env_remove("MORPHEUS_OPERATOR_KEY");
+        shell
+    };
 
-    for expected in ["ORDERS", "created backup", "grove has been torn down"] {
-        assert!(transcript.contains(expected), "{expected}: {transcript}");
+    let transcript = follow_page(&section.replace("root@nats-", "root@m"), machines.home.path(), shell);
+
+    for shown in ["oak is ready", "stored in JOBS at sequence 1", "received resize photo 1"] {
+        assert!(section.contains(shown) && transcript.contains(shown), "{shown}: {transcript}");
     }
+    let output = run_command(shell().args(["-c", "morpheus stream list oak --json"]));
+    assert_eq!(output.assert_exit_code(0).json()["streams"][0]["contents"]["messages"], 0);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
 fn tutorial_commands_keep_all_messages_through_the_failure_of_a_node() {
-    let transcript = follow_page_with_local_forest("docs/tutorial/first-forest.md");
+    let cli = LocalForestCliFixture::new();
+    let home = cli.state.path();
 
-    for expected in ["ORDERS has 200 messages", "identical", "grove has been torn down"] {
+    let transcript = follow_page(&read_page("docs/tutorial/first-forest.md"), home, || {
+        let mut shell = Command::new("/bin/sh");
+        shell.env_clear().env("HOME", home).env("XDG_STATE_HOME", home);
+        shell.env("PATH", format!("{}/bin:/usr/bin:/bin", home.display()));
+        shell
+    });
+
+    for expected in ["ORDERS has 200 messages", "identical", "created backup", "grove has been torn down"] {
         assert!(transcript.contains(expected), "{expected}: {transcript}");
     }
 }
@@ -151,7 +167,7 @@ fn production_guide_leads_from_three_ssh_machines_to_a_client_that_publishes() {
         shell.env_remove("MORPHEUS_OPERATOR_KEY");
         shell
     };
-    // The teardown in the README keeps the key of its user, who has the same name.
+    // The teardown in the tutorial keeps the key of its user, who has the same name.
     let keys = machines.path(".config/morpheus/clients/grove");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&keys).unwrap();
     fs::write(keys.join("shop.nk"), nkeys::KeyPair::new_user().seed().unwrap()).unwrap();

@@ -62,17 +62,19 @@ pub(super) async fn assess_clients(executor: &Executor<'_>, plan: &mut Plan) -> 
     warn_of_lockouts(executor, plan).await;
     let hostnames = &plan.document.spec.clients.hostnames;
     // Other plans, such as the removal of a user, must work without the provider's API.
-    let may_change_addresses = plan.document.spec.clients != executor.document.spec.clients
+    let concerns_dns = plan.document.spec.clients != executor.document.spec.clients
+        || plan.requests_certificates(&executor.document)
         || plan.operations.iter().any(|operation| {
             matches!(operation, Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_))
         });
-    let managed = match may_change_addresses && !hostnames.is_empty() {
+    let managed = match concerns_dns && !hostnames.is_empty() {
         true => {
             executor.forest.provider.machines.managed_hostnames(&executor.forest.record, hostnames).await?
         }
         false => ManagedHostnames::default(),
     };
     plan.summary.notes.extend(managed.notes);
+    plan.describe_unmanaged_names(&executor.document, &managed.names);
 
     let nodes = &executor.forest.nodes;
     plan.assess_clients(&executor.document, &managed.names, |node| {

@@ -1,12 +1,14 @@
 //! Checks and describes a plan for a forest whose TLS ports have `certificate: auto`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_core::spec::{
     ACME_CHALLENGE_PORT, ForestSpec, MAX_ACME_NODES, MachineProviderKind, NimsforestHttpPorts,
 };
+use forest_core::streams::format_name_list;
 use url::Url;
 
 use crate::error::CliError;
@@ -89,6 +91,22 @@ impl Plan {
         }
         target.acme_settings_digest() != current.acme_settings_digest()
             || !automatic_ports(&target.spec).is_subset(&automatic_ports(&current.spec))
+    }
+
+    /// Notes the DNS names of the requested certificates that are not among the `managed` ones. The operator then learns of
+    /// a mistyped name or a missing zone before any server is ordered.
+    pub(crate) fn describe_unmanaged_names(&mut self, current: &ForestDocument, managed: &[String]) {
+        let mut names = self.document.spec.clients.hostnames.clone();
+        names.retain(|name| name.parse::<IpAddr>().is_err() && !managed.contains(name));
+        if names.is_empty() || !self.requests_certificates(current) {
+            return;
+        }
+
+        self.summary.notes.push(format!(
+            "morpheus does not maintain the DNS records of {}; unless they lead to the nodes, the CA issues no \
+             certificate, and `apply` fails and lists the records to create",
+            format_name_list(&names)
+        ));
     }
 }
 

@@ -48,6 +48,23 @@ fn first_plan_names_the_terms_and_opens_port_80_before_the_nodes_order() {
 }
 
 #[test]
+fn plan_that_requests_certificates_names_the_records_that_the_operator_must_create() {
+    let keys = format!("{AUTO}\nclients: {{ hostnames: [a.example.org, b.example.net, 8.8.8.8] }}");
+    let notes_for = |forest: &ModelForest| {
+        let mut plan = plan(forest, &keys).unwrap();
+        plan.describe_unmanaged_names(&forest.document, &["a.example.org".to_owned()]);
+        plan.summary.notes.join("\n")
+    };
+    let mut forest = ModelForest::of(1);
+
+    let notes = notes_for(&forest);
+    assert!(notes.contains("does not maintain the DNS records of b.example.net;"), "{notes}");
+
+    forest.document.set_spec(spec(&keys));
+    assert_eq!(notes_for(&forest), "");
+}
+
+#[test]
 fn repeated_plan_changes_nothing_and_keeps_the_account_key() {
     let forest = forest_with_auto(1);
 

@@ -77,7 +77,7 @@ impl TeardownArgs {
         Ok(report.into_result())
     }
 
-    /// Returns the effects on data and clients, for the operator to confirm.
+    /// Returns the effects on servers, data and clients, for the operator to confirm.
     fn describe(
         &self,
         provider: &Provider,
@@ -87,11 +87,13 @@ impl TeardownArgs {
         let id = &record.id;
         let keeps_data = provider.kind() == Some(MachineProviderKind::Ssh) && !self.data;
         let fate = if keeps_data { "stays on the machines" } else { "will be permanently deleted" };
+        let has_servers = provider.kind() == Some(MachineProviderKind::Hetzner);
+        let subject = if has_servers { "the servers and data" } else { "the data" };
         let mut summary = PlanSummary::default();
         summary.add(
             ChangeAction::Remove,
             id.as_str(),
-            format!("the data of {} {fate}", format_node_list(&record.members)),
+            format!("{subject} of {} {fate}", format_node_list(&record.members)),
         );
 
         let document = provider.registry_client().read_sealed_copy(id);

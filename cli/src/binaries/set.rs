@@ -219,7 +219,7 @@ impl BinaryWithSource {
         path: &Path,
         platform: &TargetPlatform,
     ) -> Result<Self, CliError> {
-        let path = resolve_file(path, role.cli_option())?;
+        let path = resolve_file(path, role)?;
         let bytes = read_binary(&path)?;
         if platform.is_local {
             validate_local_program(role, &path, &bytes, platform).await?;
@@ -306,7 +306,7 @@ async fn find_engine(
             return BinaryWithSource::from_location(role, location, platform, env, ui).await;
         }
         (None, Some(BinaryLocation::File(path))) => {
-            NatsServerDownloadOutcome::Cached(resolve_file(path, "engine.binary")?)
+            NatsServerDownloadOutcome::Cached(resolve_file(path, role)?)
         }
         (None, None) if kind == EngineKind::NatsServer => match search(role, platform, downloader).await {
             Ok(path) => NatsServerDownloadOutcome::Cached(path),
@@ -332,7 +332,7 @@ async fn find_standby_server(
 ) -> Result<BinaryWithSource, CliError> {
     let requirement = StandbyServerRequirement::of(nimsforest);
     if let Some(path) = &args.standby_binary {
-        let path = resolve_file(path, "--standby-binary")?;
+        let path = resolve_file(path, NodeBinaryKind::Witness)?;
         if !args.has_unconfirmed_servers {
             requirement.check(&path).await?;
         }
@@ -359,15 +359,16 @@ fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> ShareA
     }
 }
 
-/// Resolves the path of a binary that the operator specified. `option` is the option or key that specified it.
-pub(crate) fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliError> {
+/// Resolves the path that the operator gave for the binary with this `role`, in an option, a spec or the configuration.
+pub(crate) fn resolve_file(path: &Path, role: NodeBinaryKind) -> Result<PathBuf, CliError> {
     let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("find", path, &err))?;
     if absolute.is_file() {
         return Ok(absolute);
     }
     let problem = if absolute.exists() { "is not a file" } else { "does not exist" };
-    let message = format!("{} {problem}; {option} must be the path of a binary", absolute.display());
-    Err(CliError::new(Reason::BinaryMissing, message))
+    let message = format!("{} {problem}", absolute.display());
+    let next = format!("put the `{}` binary there, or correct the path", role.program_name());
+    Err(CliError::new(Reason::BinaryMissing, message).with_next(next))
 }
 
 /// Checks that the file at `path` runs on this machine and is the program for this `role`. NimsForest is only read.

@@ -277,6 +277,17 @@ async fn nats_server_from_homebrew_or_termux_is_never_chosen_for_the_nodes() {
 }
 
 #[tokio::test]
+async fn missing_file_is_reported_without_an_option_because_a_spec_may_have_named_it() {
+    let role = NodeBinaryKind::Engine(EngineKind::Nimsforest);
+    let platform = platform(CpuArchitecture::X86);
+
+    let error = BinaryWithSource::from_file(role, Path::new("/nonexistent"), &platform).await.err().unwrap();
+
+    assert_eq!(error.message, "/nonexistent does not exist");
+    assert_eq!(error.next_step(), Some("put the `forest` binary there, or correct the path"));
+}
+
+#[tokio::test]
 async fn program_for_local_nodes_may_be_a_script_but_must_print_the_version_of_its_role() {
     let dir = tempfile::tempdir().unwrap();
     let agent = dir.path().join("agent");

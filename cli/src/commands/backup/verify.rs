@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
+use forest_basics::binary::EngineKind;
 use forest_basics::error::ReportedError;
 use forest_basics::fault::Fault;
 use forest_basics::platform::{self, OperatingSystem};
@@ -140,14 +141,14 @@ impl VerifyBackupArgs {
         cx: &CliCommandContext<'_>,
     ) -> Result<Vec<SnapshotVerification>, CliError> {
         let mut command = Command::new(match &self.agent_binary {
-            Some(path) => resolve_file(path, "--agent-binary")?,
+            Some(path) => resolve_file(path, NodeBinaryKind::Agent)?,
             None => search_local_binary(NodeBinaryKind::Agent, cx.env).await?,
         });
         command.arg(SUBCOMMAND).env_clear();
 
         let version = backup.server_version();
         let server_binary = match &self.engine_binary {
-            Some(path) => resolve_file(path, "--engine-binary")?,
+            Some(path) => resolve_file(path, NodeBinaryKind::Engine(EngineKind::NatsServer))?,
             None => find_server_for_snapshots(&self.forest.id, version, load_config(cx)?.engine, cx).await?,
         };
 

@@ -32,7 +32,7 @@ impl Change<'_> {
     ) -> Result<Option<NatsVersion>, CliError> {
         let (source, mut version) = match choice {
             StandbyServerChoice::File(path) => {
-                (NatsServerDownloadOutcome::Cached(resolve_file(&path, "engine.standby_binary")?), None)
+                (NatsServerDownloadOutcome::Cached(resolve_file(&path, NodeBinaryKind::Witness)?), None)
             }
             StandbyServerChoice::Release(version) => {
                 self.require_minor_of_nimsforest(version)?;

@@ -31,7 +31,7 @@ use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeAwaitingReadiness,
     NodeMachine, NodeOutcome, Provider,
 };
-use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
+use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
 use crate::record::launch_options::StoredEngineLaunchOptions;
 use crate::record::{self, ForestLifecycleStatus, ForestRecord, KnownNode, deployment, known_nodes};
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
@@ -172,7 +172,7 @@ impl Machines for LocalForestProvider {
         for node in nodes {
             probe_target(record, node)?;
             if is_other_agent && let Some(agent) = &args.agent_binary {
-                let mut command = Command::new(resolve_file(agent, "--agent-binary")?);
+                let mut command = Command::new(resolve_file(agent, NodeBinaryKind::Agent)?);
                 command.arg(messages::SUBCOMMAND);
                 let request = CheckState { state_dir: Some(self.layout.node(&record.id, node).state()) };
                 rpc::call(

@@ -522,7 +522,7 @@ impl ForgetDeadNodeCommand<'_> {
     ) -> Result<BTreeSet<String>, Fault> {
         let to_fault = |cause: String| {
             let message = format!(
-                "{} was removed, but not every stream fits the remaining nodes yet: {cause}",
+                "the removal of {} has finished, but not every stream fits the remaining nodes yet: {cause}",
                 self.names.join(", ")
             );
             Fault::new(Reason::LeaveStreams, message)

@@ -246,7 +246,10 @@ mod tests {
     #[tokio::test]
     async fn repair_of_the_file_does_not_count_as_the_requested_change() {
         let dir = tempfile::tempdir().unwrap();
-        let store = ClusterRecordStore::new(member(dir.path(), ForestLifecycleStatus::Active));
+        let mut client = member(dir.path(), ForestLifecycleStatus::Active);
+        // The repair starts only once the file has been missing for this long.
+        client.timeouts.stale_after = std::time::Duration::from_millis(100);
+        let store = ClusterRecordStore::new(client);
         let share = store.share_client.directory().open().await.unwrap();
         let founder = store.share_client.settings.node.clone();
         let bootstrap = move |file: &ClusterRecordFile| file.bootstrap(&founder, "first", Timestamp::now());

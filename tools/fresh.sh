@@ -3,8 +3,7 @@
 # needs root, mmdebstrap and the network. The commands under test run as an ordinary user without sudo.
 #
 #   tools/fresh.sh test [SUITE...]       `make demo` and `make test`, on bookworm and trixie
-#   tools/fresh.sh installed [SUITE...]  the packages from `make dist`, without Rust, on bookworm and trixie; writes
-#                                        docs/transcripts/installed-SUITE.txt
+#   tools/fresh.sh installed [SUITE...]  the packages from `make dist`, without Rust, on bookworm and trixie
 set -eu
 cd "$(dirname "$0")/.."
 [ "$(id -u)" = 0 ] || { echo "fresh: mounts and namespaces need root; run this script as root" >&2; exit 1; }
@@ -78,7 +77,6 @@ for suite in "$@"; do
             # The nats-server packages of bookworm and trixie are too old.
             cp "$(cargo xtask tools | sed -n 1p)" "$root/usr/sbin/nats-server"
             inside "$root" env PATH=/usr/sbin:/usr/bin:/sbin:/bin sh /installed.sh
-            cp "$root/transcript.txt" "docs/transcripts/installed-$suite.txt"
             ;;
     esac
     echo "fresh: $suite passed"

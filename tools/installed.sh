@@ -4,16 +4,9 @@
 set -eux
 useradd -m -s /bin/bash you
 as_user() { setpriv --reuid you --regid you --init-groups env HOME=/home/you USER=you PATH="$PATH" "$@"; }
-# record COMMAND...: runs the command as that user, and appends it and its output to the transcript.
-record() {
-    printf '$ %s\n' "$*" >>/transcript.txt
-    as_user "$@" >/output 2>&1 || { cat /output; exit 1; }
-    # Drop the trace lines of `set -x`.
-    { sed '/^+ /d' /output; echo; } | tee -a /transcript.txt
-}
 # Install from the tarball, without root.
-record sh /dist/install.sh --prefix /home/you/.local
-record /home/you/.local/bin/morpheus --version
+as_user sh /dist/install.sh --prefix /home/you/.local
+as_user /home/you/.local/bin/morpheus --version
 as_user rm -r /home/you/.local
 # A file with the wrong digest must not be installed.
 cp -r /dist /damaged
@@ -25,14 +18,14 @@ fi
 [ ! -e /home/you/.local ]
 apt-get update -q >/dev/null
 sh /dist/install.sh >/dev/null
-record morpheus --version
+as_user morpheus --version
 "/usr/lib/morpheus/forest-agent-$(uname -m)" --version
-record morpheus plant local medium --name grove
-record morpheus status grove
-record morpheus grow grove --nodes 1
+as_user morpheus plant local medium --name grove
+as_user morpheus status grove
+as_user morpheus grow grove --nodes 1
 apt-get install -y -q --reinstall /dist/*_"$(dpkg --print-architecture)".deb >/dev/null
-record morpheus status grove
-record morpheus teardown grove --yes
+as_user morpheus status grove
+as_user morpheus teardown grove --yes
 as_user bash -c '. /usr/share/bash-completion/completions/morpheus && complete -p morpheus'
 printf 'forest_id: grove\nnode_id: grove-node-1\n' >/tmp/agent.yaml
 forest-agent check --config /tmp/agent.yaml || true

@@ -40,6 +40,7 @@ pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     println!("    Messages in the stream: {}", count_messages(&jetstream).await?);
 
     print_heading("morpheus reports what failed and what to do.");
+    wait_until_streams_are_available(sandbox).await?;
     let status = sandbox.show_unchecked(MORPHEUS, &["status", "grove"]).await?;
     ensure!(!status.success(), "`morpheus status` did not report the failed node");
 
@@ -58,6 +59,17 @@ pub(super) async fn show(sandbox: &DemoSandbox) -> anyhow::Result<()> {
     sandbox.ensure_no_processes()?;
     println!("    No process is left running.");
     Ok(())
+}
+
+/// Waits until the agents have seen the stream's new leader, which the application finds a moment earlier.
+async fn wait_until_streams_are_available(sandbox: &DemoSandbox) -> anyhow::Result<()> {
+    retry("all streams to be available", async || {
+        let output = sandbox.output(MORPHEUS, &["status", "grove"]).await?;
+        let status = String::from_utf8_lossy(&output.stdout);
+        ensure!(status.contains("2 of 3 nodes up; all streams available"), "{status}");
+        Ok(())
+    })
+    .await
 }
 
 /// Waits until all nodes are healthy, and returns the output of `morpheus status --json`.

@@ -95,6 +95,7 @@ pub(super) fn agents_finish_once_a_foreign_zone_has_the_records(journey: &mut Jo
     let output = apply_edited(forest, "45s", |spec| spec["clients"]["hostnames"] = json!([FOREIGN_HOSTNAME]));
 
     assert_ne!(output.code, Some(0), "{output:?}");
+    assert_mentions(&output, &format!("does not maintain the DNS records of {FOREIGN_HOSTNAME}"));
     let error = output.json()["error"].to_string();
     assert!(error.contains(FOREIGN_HOSTNAME) && error.contains("AAAA"), "{error}");
     for node in &nodes {

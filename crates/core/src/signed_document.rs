@@ -127,7 +127,7 @@ pub struct ForestDocument {
     /// The signing key of an open forest, with which nodes admit themselves. Every client of the share can read it.
     pub open_key: Option<OperatorKey>,
     former_members: Vec<FormerMember>,
-    /// The node that was admitted first, for as long as it has that key.
+    /// The first member, or until it has a key the node that was admitted first. It is unset when that key is retired.
     founder: Option<NodeId>,
     acknowledged: BTreeMap<String, u64>,
     /// The root CA, with which external clients verify the servers.

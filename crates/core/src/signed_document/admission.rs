@@ -166,7 +166,10 @@ impl ForestDocument {
             return Err(AdmissionError::NoRootKey);
         }
 
-        if self.admitted().next().is_none() && self.former_members.is_empty() {
+        // Only the first member may bootstrap, and it gets its key after the others if its installation had to be repeated.
+        let is_first_member = self.membership.members.first().is_some_and(|first| first.id == *node);
+        let is_first_key = self.key_of(node).is_none() && self.former_members.is_empty();
+        if is_first_key && (is_first_member || self.admitted().next().is_none()) {
             self.founder = Some(node.clone());
         }
         self.retire(node);

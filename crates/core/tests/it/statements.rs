@@ -10,7 +10,7 @@ use forest_core::keys::{NodeKey, OperatorKey};
 use forest_core::registry::{
     NodeRegistration, Registry, VerifiedRegistry, add_tombstone, register, remove_node,
 };
-use forest_core::signed_document::{ForestDocument, MemberState, StatementKey};
+use forest_core::signed_document::{ForestDocument, Member, MemberState, StatementKey};
 use forest_core::testing::unique_registration;
 use forest_shared_file::SharedFile;
 use jiff::Timestamp;
@@ -339,4 +339,19 @@ fn at_most_one_node_of_a_closed_forest_may_bootstrap() {
     document.share = None;
     document.membership.set_state(&id("b"), MemberState::Active);
     assert_eq!(founders(&document), [false; 3]);
+}
+
+#[test]
+fn first_member_may_bootstrap_with_a_built_in_share_although_it_was_admitted_last() {
+    let operator = OperatorKey::generate().unwrap().public_key().clone();
+    let root = RootCa::generate(&grove(), Timestamp::now()).unwrap();
+    let mut document = ForestDocument::new(grove(), "first".to_owned(), operator, root);
+    document.share = Some(Default::default());
+    document.membership.members.extend(NODES.map(|name| Member::new(id(name), MemberState::Joining, None)));
+
+    for name in ["b", "c", "a"] {
+        document.admit(&id(name), NodeKey::generate().unwrap().public_key()).unwrap();
+    }
+
+    assert_eq!(NODES.map(|name| document.may_bootstrap(&id(name))), [true, false, false]);
 }

@@ -9,6 +9,7 @@ use forest_core::keys::{NodeKey, OperatorKey};
 use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
 use forest_tests::command::RunningCommand;
+use forest_tests::executables::write_script;
 use forest_tests::node::built_binary;
 use forest_tests::ssh::{BUILT_IN_SHARE_DIR, SimulatedSshMachines};
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_before_fault, wait_for_value, wait_until};
@@ -45,6 +46,10 @@ impl PlantedForest {
         let names: Vec<_> = (1..=nodes).map(|n| format!("ops@m{n}")).collect();
         run_plant(&machines, &format!("plant ssh {} --name grove --yes", names.join(" ")))
             .assert_exit_code(0);
+        Self::with_first_message(machines, nodes)
+    }
+
+    fn with_first_message(machines: SimulatedSshMachines, nodes: usize) -> Self {
         add_message(&connect_to_node(&machines, 1), "kept", nodes, "before");
         Self { bootstrap_id: read_bootstrap_id(&machines, 1).unwrap(), machines, messages: Cell::new(1) }
     }
@@ -416,6 +421,24 @@ fn outdated_device_does_not_believe_a_revoked_host(forest: &PlantedForest) {
 
     let users = run_command(&mut second_device_command(machines, "user list grove")).assert_exit_code(0);
     assert!(users.stdout.contains(&user), "{users:?}");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn repair_finishes_a_plant_in_which_only_the_first_machine_failed() {
+    let machines = SimulatedSshMachines::without_config(3);
+    let ssh = machines.path("bin/ssh");
+    let intact = fs::read_to_string(&ssh).unwrap();
+    // The connection fails once the survey is over and the installation has begun.
+    let config = machines.disk_path(1, "etc/morpheus/agent.yaml");
+    let failure = format!("\ncase \"$*\" in *ops@m1*) [ ! -e {} ] || exit 255 ;; esac\n", config.display());
+    write_script(&ssh, &intact.replacen('\n', &failure, 1));
+    run_plant(&machines, "plant ssh ops@m1 ops@m2 ops@m3 --name grove --yes").assert_exit_code(1);
+
+    write_script(&ssh, &intact);
+    run_plant(&machines, "node repair grove --yes --timeout 2m").assert_exit_code(0);
+
+    PlantedForest::with_first_message(machines, 3).assert_works(&[1, 2, 3]);
 }
 
 #[test]

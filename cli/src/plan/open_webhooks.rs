@@ -1,5 +1,6 @@
 //! Warns about the webhooks of NimsForest that anyone on the internet can call.
 
+use forest_basics::redact::is_hard_to_guess;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, MachineProviderKind, NimsforestHttpPorts};
 use serde_json::Value;
@@ -9,10 +10,6 @@ use crate::sanitize;
 
 /// The spellings of `from` that admit a whole address family.
 const PUBLIC_NETWORKS: [&str; 3] = [ANY_NETWORK, "0.0.0.0/0", "::/0"];
-/// Minimum length of a path segment that cannot be guessed. That many hexadecimal digits have 80 bits.
-const MIN_RANDOM_SEGMENT_LEN: usize = 20;
-/// Minimum number of changes between digits, lowercase and uppercase letters in such a segment. Words have fewer.
-const MIN_CHARACTER_CLASS_CHANGES: usize = 5;
 
 impl Planner<'_> {
     /// Warns about each open source if the plan changes NimsForest's files or the ports.
@@ -57,7 +54,7 @@ fn describe_open_sources(forest_yaml: &str) -> Vec<String> {
             }
             _ => continue,
         };
-        if source["path"].as_str().unwrap_or_default().split('/').any(looks_random) {
+        if source["path"].as_str().unwrap_or_default().split('/').any(is_random_segment) {
             continue;
         }
 
@@ -70,15 +67,9 @@ fn describe_open_sources(forest_yaml: &str) -> Vec<String> {
     warnings
 }
 
-fn looks_random(segment: &str) -> bool {
-    let characters = segment.chars().filter(char::is_ascii_alphanumeric);
-    let classes: Vec<_> =
-        characters.map(|character| (character.is_ascii_digit(), character.is_ascii_uppercase())).collect();
-    let changes = classes.windows(2).filter(|pair| pair[0] != pair[1]).count();
+fn is_random_segment(segment: &str) -> bool {
     // NimsForest expands no variable in a path.
-    classes.len() >= MIN_RANDOM_SEGMENT_LEN
-        && changes >= MIN_CHARACTER_CLASS_CHANGES
-        && !segment.contains('$')
+    is_hard_to_guess(segment) && !segment.contains('$')
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Redacts secrets from text. The agent and morpheus pass every log line that they show through a [`Redactor`], which
-//! knows the forest's secret values and also masks the passwords of URLs.
+//! knows the forest's secret values and also masks the passwords of URLs and the random paths of webhooks.
 
 use std::ops::Range;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -8,6 +8,12 @@ use crate::secret::{Secret, URL_SAFE_CHARS};
 
 /// Minimum length of a redacted value, in bytes. Shorter values would match unrelated text.
 const MIN_REDACTED_LEN: usize = 6;
+/// Minimum length of a path segment that cannot be guessed. That many hexadecimal digits have 80 bits.
+const MIN_RANDOM_SEGMENT_LEN: usize = 20;
+/// Minimum number of changes between digits, lowercase and uppercase letters in such a segment. Words have fewer.
+const MIN_CHARACTER_CLASS_CHANGES: usize = 5;
+/// The words that precede a webhook's path in the log of NimsForest e437216.
+const WEBHOOK_PATH_LABELS: [&str; 4] = ["POST", "GET", "HEAD", "(path:"];
 
 /// A set of values to redact from log lines. Clones share the set.
 #[derive(Debug, Clone, Default)]
@@ -28,7 +34,8 @@ impl Redactor {
         secrets.sort_by_key(|value| std::cmp::Reverse(value.expose().len()));
     }
 
-    /// Returns `line` with every secret and every password in a URL replaced by `***`, or `None` if it contains no secret.
+    /// Returns `line` with every secret, every password in a URL and every random segment of a webhook's path replaced by
+    /// `***`, or `None` if it contains none of them.
     #[must_use]
     pub fn redact(&self, line: &[u8]) -> Option<String> {
         let secrets = self.0.read().unwrap_or_else(PoisonError::into_inner);
@@ -40,13 +47,39 @@ impl Redactor {
                 text = text.replace(secret.expose(), "***");
             }
         }
-        let text = mask_url_passwords(&text);
+        let text = mask_webhook_paths(&mask_url_passwords(&text));
 
         if text == original {
             return None;
         }
         Some(text)
     }
+}
+
+/// Returns whether a segment of a path is long and random enough to serve as a secret.
+#[must_use]
+pub fn is_hard_to_guess(segment: &str) -> bool {
+    let characters = segment.chars().filter(char::is_ascii_alphanumeric);
+    let classes: Vec<_> =
+        characters.map(|character| (character.is_ascii_digit(), character.is_ascii_uppercase())).collect();
+    let changes = classes.windows(2).filter(|pair| pair[0] != pair[1]).count();
+    classes.len() >= MIN_RANDOM_SEGMENT_LEN && changes >= MIN_CHARACTER_CLASS_CHANGES
+}
+
+/// Replaces the random segments of webhook paths with `***`. NimsForest logs the path of each source and request, and
+/// nothing else protects a source that checks no signature.
+fn mask_webhook_paths(text: &str) -> String {
+    let mut output = text.to_owned();
+    for (label, path) in text.split(' ').zip(text.split(' ').skip(1)) {
+        if !WEBHOOK_PATH_LABELS.contains(&label) {
+            continue;
+        }
+
+        for segment in path.trim_end_matches(',').split('/').filter(|segment| is_hard_to_guess(segment)) {
+            output = output.replace(segment, "***");
+        }
+    }
+    output
 }
 
 /// Replaces the password in every `scheme://user:password@host` with `***`. nats-server logs route URLs with their
@@ -114,6 +147,24 @@ mod tests {
         ] {
             assert_eq!(Redactor::default().redact(line.as_bytes()).as_deref().unwrap_or(line), output);
         }
+    }
+
+    #[test]
+    fn random_segment_is_masked_in_a_webhook_path_but_not_in_a_file_name() {
+        let redact = |line: &str| {
+            let line = line.replace("RANDOM", "3f9a1c0be47d52a8b6c1d09e7f3a5b24");
+            Redactor::default().redact(line.as_bytes())
+        };
+
+        for line in [
+            "[WebhookServer] Mounted handler 'telegram' at POST /telegram/RANDOM",
+            "[TelegramSource] Started: telegram (path: /telegram/RANDOM, publishes: river.telegram)",
+            "[WebhookServer] POST /telegram/RANDOM 2.5ms",
+        ] {
+            assert_eq!(redact(line), Some(line.replace("RANDOM", "***")));
+        }
+        assert_eq!(redact("[WebhookServer] POST /webhooks/stripe 2.5ms"), None);
+        assert_eq!(redact("failed to read /opt/files/RANDOM/forest.yaml"), None);
     }
 
     #[test]

@@ -443,6 +443,8 @@ impl<'a> Change<'a> {
     /// # Errors
     /// Fails if one is missing or must not be uploaded, and with `not_supported` if the engine is not NimsForest.
     pub(crate) fn set_engine_files(&mut self, engine: &EngineSpec) -> Result<(), CliError> {
+        self.warn_of_kept_variables(&engine.env);
+
         let document = &self.observed.document;
         let id = &document.forest;
         let mut env = engine.env.clone();
@@ -476,6 +478,22 @@ impl<'a> Change<'a> {
         let args = EngineEnvAndFileArgs { env, env_file: None, files: engine.files.clone() };
         self.target.set_engine_files(EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?);
         Ok(())
+    }
+
+    /// Warns about each of the variables `names` that has another value on this machine. The operator may have corrected
+    /// it, or may have an outdated one, so `apply` must neither take it nor ignore it silently.
+    fn warn_of_kept_variables(&mut self, names: &[String]) {
+        let document = &self.observed.document;
+        for (name, stored) in document.engine_variables().filter(|(name, _)| names.contains(name)) {
+            let Ok(Some(local)) = self.executor.cx.upload_guard().read_variable(name) else { continue };
+            if local != *stored {
+                self.target.summary.warnings.push(format!(
+                    "{name} has another value in your environment, and the forest keeps its own; to replace it, run \
+                     `morpheus env {} {name}`",
+                    document.forest
+                ));
+            }
+        }
     }
 
     /// Takes the users and settings from `spec`, and reads the certificate and the credentials that it names.

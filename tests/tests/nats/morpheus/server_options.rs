@@ -33,6 +33,7 @@ fn encrypted_forest_reloads_a_larger_payload_and_refuses_bad_options_before_any_
         ["${API_KEY}", "${STORE_KEY}", "server.jetstream.key", "users.shop", "grove-node-1"]
     );
     let engines = cli.engine_pids();
+    assert_other_value_of_a_variable_is_pointed_out(&cli);
 
     assert_apply_fails(
         &cli,
@@ -62,6 +63,17 @@ fn encrypted_forest_reloads_a_larger_payload_and_refuses_bad_options_before_any_
 fn apply_with(cli: &LocalForestCliFixture, keys: &str, variables: &[(&str, &str)]) -> Value {
     let output = command::run_with_timeout(apply_command(cli, keys).envs(variables.iter().copied()));
     serde_json::from_slice(&output.stdout).unwrap()
+}
+
+fn assert_other_value_of_a_variable_is_pointed_out(cli: &LocalForestCliFixture) {
+    for (value, is_other) in [("engine-canary", false), ("corrected-canary", true)] {
+        let applied = apply_with(cli, &encrypted_with("\nengine: { env: [API_KEY] }"), &[("API_KEY", value)]);
+
+        let warnings = applied["warnings"].to_string();
+        assert_eq!(applied["result"], "unchanged", "{applied:#}");
+        assert_eq!(warnings.contains("`morpheus env grove API_KEY`"), is_other, "{applied:#}");
+        assert!(!warnings.contains("canary"), "{warnings}");
+    }
 }
 
 fn assert_secret_is_stored_only_while_options_use_it(cli: &LocalForestCliFixture) {

@@ -112,7 +112,11 @@ impl CloudServerCreation<'_> {
             if steps.is_empty() {
                 let server_for =
                     |node: &NodeId| inventory.servers.iter().find(|server| server.name == node.as_str());
-                return Ok(self.desired.nodes.iter().filter_map(server_for).cloned().collect());
+                let servers: Vec<_> = self.desired.nodes.iter().filter_map(server_for).cloned().collect();
+                if failed_attempts.sold_out_offers.contains(&0) {
+                    self.report_substitutes(&servers, progress);
+                }
+                return Ok(servers);
             }
 
             let remaining = deadline.saturating_duration_since(Instant::now());
@@ -146,6 +150,17 @@ impl CloudServerCreation<'_> {
             let rules = self.desired.firewall.updated_rules(&inventory.servers, current.unwrap_or_default());
             self.run_round(&steps, &user_data, &rules, &mut failed_attempts, remaining).await?;
             inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
+        }
+    }
+
+    /// Names each of `servers` that differs from the plan's offer, which was sold out. That explains another price.
+    fn report_substitutes(&self, servers: &[CloudServer], progress: &ProgressReporter) {
+        let planned = format!("{} in {}", self.offers[0].server_type, self.offers[0].location);
+        for server in servers {
+            let created = format!("{} in {}", server.server_type.name, server.location.name);
+            if created != planned {
+                progress.print_line(&server.name, &format!("got a {created}, because {planned} is sold out"));
+            }
         }
     }
 

@@ -167,6 +167,10 @@ fn cluster_creation_uses_another_location_or_fails_when_cloud_servers_are_sold_o
         (&server["location"]["name"], &server["server_type"]["name"]),
         (&json!("hel1"), &json!("cpx22"))
     );
+
+    let output = run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "oak"]));
+    let progress = output.assert_exit_code(0).stderr;
+    assert!(progress.contains("got a cpx22 in hel1, because cx23 in fsn1 is sold out"), "{progress}");
 }
 
 #[test]

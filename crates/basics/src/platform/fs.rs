@@ -20,7 +20,8 @@ pub fn open_beneath(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) 
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_MAGICLINKS;
         match rustix::fs::openat2(dir, path, flags, mode, resolve) {
             // Kernels before 5.6 have no `openat2`, and some sandboxes deny system calls that they do not know.
-            Err(Errno::NOSYS | Errno::PERM) => {}
+            // It gives up on a `..` with `EAGAIN` if anything on the machine is renamed or mounted at that moment.
+            Err(Errno::NOSYS | Errno::PERM | Errno::AGAIN) => {}
             result => return result,
         }
     }

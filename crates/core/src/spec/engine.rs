@@ -36,8 +36,8 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "path"))]
     pub standby_binary: Option<PathBuf>,
-    /// Variables that the engines get from your environment, unless the forest has them already. Change a value with
-    /// `morpheus env`.
+    /// Variables that the engines get from your environment, unless the forest has them already. `apply` warns if
+    /// yours differs. Change a value with `morpheus env`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of names"))]
     pub env: Vec<String>,

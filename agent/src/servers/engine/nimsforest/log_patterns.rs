@@ -34,6 +34,10 @@ const FAILED_EVENT_PREFIXES: [&str; 3] =
     ["Error handling ", "Error processing compost", "Warning: failed to record to humus"];
 /// The errors of the Go NATS client for a write that a stream has not acknowledged.
 const UNACKNOWLEDGED_WRITE_ERRORS: [&str; 2] = ["nats: timeout", "nats: no response from stream"];
+/// The remedy for a request that Anthropic's API answers with status 404.
+const UNKNOWN_MODEL_REMEDY: &str = "Anthropic has retired the model, or its name is wrong; export ANTHROPIC_MODEL with a current \
+     one, such as claude-haiku-4-5-20251001, and run `morpheus env FOREST ANTHROPIC_MODEL` and \
+     `morpheus node restart FOREST`";
 
 /// Returns `line` without the timestamp of Go's `log` package, or `None` if it has none.
 fn strip_timestamp(line: &str) -> Option<&str> {
@@ -60,10 +64,16 @@ fn is_nim_error(message: &str) -> bool {
         && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error processing: "))
 }
 
-/// Returns whether `message` reports that Telegram did not accept a reply.
+/// Returns whether `message` reports that Anthropic does not have the model that a nim has asked for.
+fn is_unknown_model(message: &str) -> bool {
+    is_nim_error(message) && message.contains("claude API request failed with status 404")
+}
+
+/// Returns whether `message` reports that a songbird could not read a reply, or that Telegram did not accept it.
 fn is_unsent_reply(message: &str) -> bool {
-    message.starts_with("[TelegramSongbird] ")
-        && message.split_once(": ").is_some_and(|(_, text)| text.starts_with("Failed to send message: "))
+    let Some((songbird, text)) = message.split_once(": ") else { return false };
+    songbird.starts_with("[TelegramSongbird] ")
+        && (text.starts_with("Failed to ") || text.starts_with("Ignoring "))
 }
 
 /// Returns whether `message` reports a write to `HUMUS` or `KV_SOIL` that got no response. NimsForest never repeats it.
@@ -235,7 +245,11 @@ fn find_problem(problems: &[LoggedProblem], lines: &[RetainedLogLine]) -> Option
     problems.iter().find_map(|LoggedProblem { matches, reason, summary }| {
         let line = lines.iter().find(|line| matches(message_of(&line.raw)))?;
         let message = format!("{summary}; {}", quote_message(line));
-        Some(Fault::new(*reason, message).with_public_message(*summary))
+        let fault = Fault::new(*reason, message).with_public_message(*summary);
+        if is_unknown_model(message_of(&line.raw)) {
+            return Some(fault.with_remedy(UNKNOWN_MODEL_REMEDY));
+        }
+        Some(fault)
     })
 }
 
@@ -287,6 +301,14 @@ mod tests {
             ("[Tree:shop] Error in process(): process function not defined", Reason::NimsforestScriptError),
             ("[Nim:chat] Error processing: error calling brain: status 401", Reason::NimsforestEventFailed),
             ("[TelegramSongbird] bot: Failed to send message: status 401", Reason::NimsforestEventFailed),
+            (
+                "[TelegramSongbird] bot: Ignoring non-telegram chirp (platform: )",
+                Reason::NimsforestEventFailed,
+            ),
+            (
+                "[TelegramSongbird] bot: Failed to parse chirp: json: wrong type",
+                Reason::NimsforestEventFailed,
+            ),
             ("[WebhookServer] Server error: listen tcp 127.0.0.1:8081: in use", Reason::NimsforestPortTaken),
             ("[API] Server error: listen tcp 127.0.0.1:8080: in use", Reason::NimsforestPortTaken),
             (
@@ -300,6 +322,20 @@ mod tests {
             let fault = warning_in(&[MISSING_KEY_LINE, &line]).unwrap();
             assert_eq!(fault.reason, reason, "{fault}");
             assert!(fault.message.contains(message), "{fault}");
+        }
+    }
+
+    #[test]
+    fn remedy_names_the_model_only_if_anthropic_does_not_know_it() {
+        for (status, names_model) in [(404, true), (401, false)] {
+            let line = format!(
+                "[Nim:chat] Error processing: error calling brain: claude API request failed with status {status}: {{}}"
+            );
+
+            let fault = warning_in(&[&line]).unwrap();
+
+            assert_eq!(fault.reason, Reason::NimsforestEventFailed);
+            assert_eq!(fault.remedy().contains("ANTHROPIC_MODEL"), names_model, "{fault:?}");
         }
     }
 

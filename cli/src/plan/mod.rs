@@ -23,6 +23,7 @@ pub(crate) mod locked_out_clients;
 pub(crate) mod logins;
 pub(crate) mod majority;
 pub(crate) mod members;
+mod missing_model;
 mod open_webhooks;
 mod operation;
 mod overview;
@@ -128,6 +129,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.check_majority()?;
 
     planner.warn_of_open_webhooks();
+    planner.warn_of_missing_model();
     planner.note_silent_nodes();
     planner.note_leader_changes();
     Ok(planner.plan)

@@ -46,7 +46,7 @@ engine:
   # user: nimsforest
   # Environment variables, mainly for NimsForest. Run `forest-agent restart` to apply a change. Set them inline (env), in
   # a file of NAME=value lines with mode 0600 (env_file), or by name from the forest's secrets (morpheus plant --env).
-  # env: { ANTHROPIC_MODEL: claude-3-haiku-20240307 }
+  # env: { ANTHROPIC_MODEL: claude-haiku-4-5-20251001 }
   # env_file: /etc/morpheus/engine.env
   # secrets: [ANTHROPIC_API_KEY]
   # Source of the engine binary (not an archive). If `binary` is missing, it is downloaded, verified and installed there.

@@ -2,10 +2,12 @@
 //! NimsForest, and a fake Hetzner Cloud with simulated machines. Everything that a test starts is stopped when the test
 //! ends.
 
+pub mod anthropic;
 pub mod apache;
 pub mod application_probe;
 pub mod capture;
 pub mod certificate;
+pub mod chat_services;
 pub mod child_guard;
 pub mod client;
 pub mod cloud;
@@ -46,6 +48,7 @@ pub mod statements;
 pub mod stolen_server;
 pub mod stream_contents;
 pub mod terminal;
+pub mod tls_front;
 pub mod volume;
 pub mod wait;
 pub mod webhook;

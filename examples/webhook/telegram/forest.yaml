@@ -5,6 +5,8 @@ sources:
 trees:
   telegram: { watches: river.telegram, publishes: song.incoming, script: telegram.lua }
 nims:
-  chat: { subscribes: song.incoming, publishes: "song.telegram.{chat_id}", prompt: chat.md }
+  chat: { subscribes: song.incoming, publishes: song.answer, prompt: chat.md }
+treehouses:
+  reply: { subscribes: song.answer, publishes: song.telegram.reply, script: reply.lua }
 songbirds:
   telegram: { type: telegram, listens: "song.telegram.>", bot_token: "${TELEGRAM_BOT_TOKEN}" }

@@ -1,4 +1,4 @@
-//! Emulates the nims and the Telegram songbirds of `forest.yaml`, without an AI service or Telegram.
+//! Emulates the nims, the treehouses and the Telegram songbirds of `forest.yaml`, with [`FakeAnthropic`] as the AI service.
 //!
 //! Each handles one leaf at a time from a queue in memory, and writes nothing to HUMUS, so only the log shows that it is
 //! busy. A sent reply is recorded in the event log. These words in a message's text decide how long it takes:
@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use super::application::FakeNimsforestApplication;
 use super::log;
 use super::record::NimsforestEventLogWriter;
+use crate::anthropic::{FakeAnthropic, RETIRED_MODEL};
 
 /// The time that a call of the AI service or of Telegram takes, unless the message sets another.
 const DEFAULT_DELAY: Duration = Duration::from_millis(50);
@@ -31,6 +32,15 @@ pub(super) struct NimConfig {
     /// The subject of its answers, in which `{chat_id}` stands for the chat.
     publishes: String,
     pub(super) prompt: std::path::PathBuf,
+}
+
+/// A treehouse of `forest.yaml`.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct TreehouseConfig {
+    subscribes: String,
+    publishes: String,
+    pub(super) script: std::path::PathBuf,
 }
 
 /// A songbird of `forest.yaml`. NimsForest has them only for Telegram.
@@ -56,15 +66,22 @@ pub(super) async fn start_nim(
     let name = name.to_owned();
     let config = config.clone();
     tokio::task::spawn(async move {
+        let mut service = FakeAnthropic::default();
         while let Some(message) = leaves.next().await {
             let leaf = serde_json::from_slice(&message.payload).unwrap_or_default();
-            answer(&application, &name, &config, &leaf).await;
+            answer(&application, &mut service, &name, &config, &leaf).await;
         }
     });
     Ok(())
 }
 
-async fn answer(application: &FakeNimsforestApplication, name: &str, config: &NimConfig, leaf: &Value) {
+async fn answer(
+    application: &FakeNimsforestApplication,
+    service: &mut FakeAnthropic,
+    name: &str,
+    config: &NimConfig,
+    leaf: &Value,
+) {
     let source = leaf["source"].as_str().unwrap_or_default();
     log(&format!("[Nim:{name}] Processing leaf from {} (source: {source})", config.subscribes));
 
@@ -76,10 +93,46 @@ async fn answer(application: &FakeNimsforestApplication, name: &str, config: &Ni
     imitate_call(text, "DELAY=").await;
 
     let chat_id = message["chat"]["id"].to_string();
-    let subject = config.publishes.replace("{chat_id}", &chat_id);
     let reply = json!({ "platform": "telegram", "chat_id": chat_id, "text": text });
-    application.drop_leaf(&subject, &format!("nim:{name}"), &reply).await;
+    let model = std::env::var("ANTHROPIC_MODEL").unwrap_or(RETIRED_MODEL.to_owned());
+    let output: Value = match service.answer(&model, &reply) {
+        Ok(answer) => serde_json::from_str(&answer).unwrap_or_else(|_| json!({ "response": answer })),
+        Err(body) => {
+            let cause = format!("claude API request failed with status 404: {body}");
+            return log(&format!("[Nim:{name}] Error processing: error calling brain: {cause}"));
+        }
+    };
+
+    let subject = config.publishes.replace("{chat_id}", output["chat_id"].as_str().unwrap_or("{chat_id}"));
+    application.drop_leaf(&subject, &format!("nim:{name}"), &output).await;
     log(&format!("[Nim:{name}] Dropped leaf to {subject}"));
+}
+
+/// Starts a treehouse. The fake has no interpreter, so it takes the fence off an answer, whatever its script says.
+pub(super) async fn start_treehouse(
+    application: &FakeNimsforestApplication,
+    name: &str,
+    config: &TreehouseConfig,
+) -> Result<(), SubscribeError> {
+    let TreehouseConfig { subscribes, publishes, .. } = config.clone();
+    let mut leaves = application.catch_leaves(&subscribes).await?;
+
+    let application = application.clone();
+    let name = name.to_owned();
+    tokio::task::spawn(async move {
+        while let Some(message) = leaves.next().await {
+            let leaf: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+            let source = leaf["source"].as_str().unwrap_or_default();
+            log(&format!("[TreeHouse:{name}] Processing leaf from {subscribes} (source: {source})"));
+
+            let fenced = leaf["data"]["response"].as_str().unwrap_or_default();
+            let json = fenced.trim_start_matches("```json").trim_end_matches("```");
+            let output = serde_json::from_str(json).unwrap_or_else(|_| leaf["data"].clone());
+            application.drop_leaf(&publishes, &format!("treehouse:{name}"), &output).await;
+            log(&format!("[TreeHouse:{name}] Dropped leaf to {publishes}"));
+        }
+    });
+    Ok(())
 }
 
 /// Starts a songbird that records its replies in `event_log`.
@@ -97,6 +150,10 @@ pub(super) async fn start_songbird(
     tokio::task::spawn(async move {
         while let Some(message) = leaves.next().await {
             let leaf: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+            if leaf["data"]["platform"] != "telegram" {
+                log(&format!("[TelegramSongbird] {name}: Ignoring non-telegram chirp (platform: )"));
+                continue;
+            }
             let chat_id = leaf["data"]["chat_id"].as_str().unwrap_or_default();
             imitate_call(leaf["data"]["text"].as_str().unwrap_or_default(), "SEND_DELAY=").await;
 

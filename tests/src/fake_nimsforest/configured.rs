@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
 use super::application::{EmulatedTreeKind, FakeNimsforestApplication, observer_error};
-use super::chat::{self, NimConfig, SongbirdConfig};
+use super::chat::{self, NimConfig, SongbirdConfig, TreehouseConfig};
 use super::fault::InjectedNimsforestFault;
 use super::record::NimsforestEventLogWriter;
 use super::settings::FakeNimsforestConfig;
@@ -33,7 +33,7 @@ const LOG_LINE_KEY: &str = "fake_log_line";
 struct NimsforestConfigFile {
     sources: BTreeMap<String, NimsforestDataSourceConfig>,
     trees: BTreeMap<String, NimsforestTreeConfig>,
-    treehouses: BTreeMap<String, NimsforestTreehouseConfig>,
+    treehouses: BTreeMap<String, TreehouseConfig>,
     nims: BTreeMap<String, NimConfig>,
     songbirds: BTreeMap<String, SongbirdConfig>,
 }
@@ -55,12 +55,6 @@ struct NimsforestDataSourceConfig {
 struct NimsforestTreeConfig {
     watches: String,
     publishes: String,
-    script: PathBuf,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct NimsforestTreehouseConfig {
     script: PathBuf,
 }
 
@@ -93,7 +87,7 @@ pub(super) async fn start(
     let webhooks = start_webhooks(settings, &config, application).await;
     let started = async {
         start_trees(settings, &config, config_dir, application).await?;
-        start_nims_and_songbirds(&config, application, event_log).await
+        start_subscribers(&config, application, event_log).await
     };
     if let Err(err) = started.await {
         webhooks.iter().for_each(JoinHandle::abort);
@@ -171,11 +165,14 @@ async fn start_trees(
     Ok(())
 }
 
-async fn start_nims_and_songbirds(
+async fn start_subscribers(
     config: &NimsforestConfigFile,
     application: &FakeNimsforestApplication,
     event_log: &NimsforestEventLogWriter,
 ) -> anyhow::Result<()> {
+    for (name, treehouse) in &config.treehouses {
+        chat::start_treehouse(application, name, treehouse).await?;
+    }
     for (name, nim) in &config.nims {
         chat::start_nim(application, name, nim).await?;
     }

@@ -68,14 +68,23 @@ pub fn is_fake() -> bool {
 /// it prints that the test is skipped.
 #[must_use]
 pub fn skip_unless_fake() -> bool {
-    let is_real = real_binary().is_some();
-    if is_real {
+    skip_unless(is_fake(), "the fake NimsForest")
+}
+
+/// Like [`skip_unless_fake`], for a test that needs what only the real NimsForest can do.
+#[must_use]
+pub fn skip_unless_real() -> bool {
+    skip_unless(!is_fake(), REAL_BINARY_VARIABLE)
+}
+
+fn skip_unless(is_present: bool, requirement: &str) -> bool {
+    if !is_present {
         let thread = std::thread::current();
         let test = thread.name().unwrap_or("a test");
         // The test harness would capture the output of `eprintln!`.
-        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: it needs the fake NimsForest");
+        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: it needs {requirement}");
     }
-    is_real
+    !is_present
 }
 
 /// Writes a wrapper script that runs the NimsForest under test with `variables`, because the agent does not pass on its

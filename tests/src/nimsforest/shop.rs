@@ -8,6 +8,7 @@ use ring::hmac;
 use serde_json::json;
 
 use super::feed::CUSTOMER_PREFIX;
+use crate::anthropic::CURRENT_MODEL;
 use crate::pebble::PebbleServer;
 
 /// The key with which payments are signed.
@@ -20,18 +21,20 @@ trees:
   shop: { watches: river.shop, publishes: payment.completed, script: body.lua }
   chat-parser: { watches: river.telegram, publishes: song.incoming, script: body.lua }
 nims:
-  chat: { subscribes: song.incoming, publishes: "song.telegram.{chat_id}", prompt: chat.md }
+  chat: { subscribes: song.incoming, publishes: song.answer, prompt: chat.md }
+treehouses:
+  reply: { subscribes: song.answer, publishes: song.telegram.reply, script: reply.lua }
 songbirds:
   telegram: { type: telegram, listens: "song.telegram.>", bot_token: unused }
 "#;
 
 /// The variables that the application needs on a public port. Unlike in the guide, the agent then listens on all
 /// addresses, so only the firewalls keep its plain port closed.
-pub const VARIABLES: [(&str, &str); 2] = [("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081"), ("SHOP_SECRET", SECRET)];
+pub const VARIABLES: [(&str, &str); 3] =
+    [("NIMSFOREST_WEBHOOK_ADDR", "[::]:8081"), ("SHOP_SECRET", SECRET), ("ANTHROPIC_MODEL", CURRENT_MODEL)];
 
 /// The part of a spec that deploys the files in the directory `shop`.
-pub const ENGINE_KEYS: &str =
-    "engine: { kind: nimsforest, files: [shop/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET] }";
+pub const ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [shop/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET, ANTHROPIC_MODEL] }";
 
 /// The DNS zone of [`HOSTNAME`].
 pub const ZONE: &str = "example.org";
@@ -40,6 +43,7 @@ pub const HOSTNAME: &str = "hooks.example.org";
 
 /// The script of both trees, which is in the file `body.lua`.
 pub const SCRIPT: &str = "function process(input)\n  return input.body\nend\n";
+const REPLY_SCRIPT: &str = include_str!("../../../examples/webhook/telegram/reply.lua");
 
 /// Harmless lines of each kind that the agent looks for in NimsForest's log. Those that only inform come last.
 const SENDERS_LINES: [&str; 7] = [
@@ -95,8 +99,12 @@ impl Webhook {
 /// Panics if a file cannot be written.
 pub fn write_files(dir: &Path) {
     fs::create_dir_all(dir).expect("failed to create the application's directory");
-    for (name, text) in [("forest.yaml", FOREST_YAML), ("body.lua", SCRIPT), ("chat.md", "Answer briefly.\n")]
-    {
+    for (name, text) in [
+        ("forest.yaml", FOREST_YAML),
+        ("body.lua", SCRIPT),
+        ("reply.lua", REPLY_SCRIPT),
+        ("chat.md", "Answer briefly.\n"),
+    ] {
         fs::write(dir.join(name), text).expect("failed to write a file of the application");
     }
 }

@@ -55,7 +55,7 @@ fn plant_from_a_spec(forest: &JourneyForest, nodes: usize) -> Value {
         "kind": "nimsforest",
         "standby_binary": nats::oldest_supported(),
         "files": ["shop/forest.yaml"],
-        "env": ["FAKE_NIMSFOREST_NATS_SERVER", "ANTHROPIC_API_KEY", "NIMSFOREST_WEBHOOK_ADDR", "SHOP_SECRET"],
+        "env": ["FAKE_NIMSFOREST_NATS_SERVER", "ANTHROPIC_API_KEY", "ANTHROPIC_MODEL", "NIMSFOREST_WEBHOOK_ADDR", "SHOP_SECRET"],
     });
     let mut apply = forest.apply_command(&format!("nodes: {nodes}\nengine: {engine}"));
     apply.arg("--agent-binary").arg(stripped_agent_binary()).envs(shop::VARIABLES);

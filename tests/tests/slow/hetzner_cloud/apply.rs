@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
+use forest_tests::anthropic::CURRENT_MODEL;
 use forest_tests::cloud::OperatorMachineFixture;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::{fake_nimsforest, nats};
@@ -29,8 +30,8 @@ fn plan_of_the_nimsforest_example_shows_the_price_and_orders_nothing_without_con
     fs::write(cli.path("config/forest.yaml"), "trees: {}\n").unwrap();
     symlink(nats::nimsforest_embedded(), cli.path("bin/nats-server")).unwrap();
     let spec = include_str!("../../../../examples/hetzner-nimsforest.yaml");
-    let apply =
-        |flags: &[&str]| run_command(apply_command(&cli, spec, flags).env("ANTHROPIC_API_KEY", "canary"));
+    let variables = [("ANTHROPIC_API_KEY", "canary"), ("ANTHROPIC_MODEL", CURRENT_MODEL)];
+    let apply = |flags: &[&str]| run_command(apply_command(&cli, spec, flags).envs(variables));
 
     let plan = apply(&["--dry-run"]).assert_exit_code(0).stdout;
     assert!(plan.contains("nims-node-1, nims-node-2, nims-node-3 (cpx22 in fsn1)"), "{plan}");

@@ -33,22 +33,22 @@ const RETRIED_COMMANDS: [&str; 4] =
 /// The exit code of `timeout` when it has stopped its command.
 const TIMEOUT_EXIT_CODE: i32 = 124;
 
-fn read_page(path: &str) -> String {
+pub(super) fn read_page(path: &str) -> String {
     fs::read_to_string(test_file(&format!("../{path}"))).unwrap()
 }
 
-fn install_programs(bin: &Path) {
+pub(super) fn install_programs(bin: &Path, nats_server: &Path) {
     fs::create_dir_all(bin).unwrap();
     // morpheus prefers the agent next to its own file, which has symbols and is slow to upload.
     copy_executable(&built_binary("morpheus"), &bin.join("morpheus"));
     symlink(stripped_agent_binary(), bin.join("forest-agent")).unwrap();
-    symlink(nats::server(), bin.join("nats-server")).unwrap();
+    symlink(nats_server, bin.join("nats-server")).unwrap();
 }
 
 /// Saves the files of `page` in `home`, runs its commands there, and returns all that they print. `shell` must build a
 /// command for `sh` that has `home/bin` in its `PATH`.
 fn follow_page(page: &str, home: &Path, shell: impl Fn() -> Command) -> String {
-    install_programs(&home.join("bin"));
+    install_programs(&home.join("bin"), &nats::server());
     // Each command has its own shell, so this script carries the variables from one to the next.
     let mut prelude = "morpheus() { command morpheus \"$@\" --yes; }\n".to_owned();
     let mut transcript = String::new();

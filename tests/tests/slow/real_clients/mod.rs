@@ -7,3 +7,4 @@ mod documentation;
 mod presets;
 mod programs;
 mod scenarios;
+mod telegram_bot;

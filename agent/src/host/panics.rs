@@ -115,7 +115,7 @@ fn record_panic(settings: &AgentSettings, now: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::state_file::tests::settings;
+    use crate::host::state_file::tests::{assert_reads_sample, settings};
 
     #[test]
     fn reload_delay_doubles_up_to_a_limit_and_is_reset_by_a_quiet_period() {
@@ -135,5 +135,10 @@ mod tests {
         std::fs::create_dir_all(StateFileKind::PanicHistory.path(&settings)).unwrap();
 
         assert_eq!(record_panic(&settings, Duration::ZERO), MAX_RELOAD_DELAY);
+    }
+
+    #[test]
+    fn sample_panic_history_loses_nothing() {
+        assert_reads_sample::<PanicHistory>("panics.json");
     }
 }

@@ -75,6 +75,7 @@ async fn write_events(path: PathBuf, events: &AgentEventLog) -> anyhow::Result<(
 
 #[cfg(test)]
 mod tests {
+    use forest_basics::testing::{assert_json_includes, read_sample, sample_path};
     use forest_core::output::{EventStatus, EventSubject};
 
     use super::*;
@@ -91,5 +92,11 @@ mod tests {
         events.push(EventSubject::Ready, EventStatus::Pass, None, "the node is ready");
         std::fs::write(dir.path().join(FILE_NAME), serde_json::to_vec(&events.all()).unwrap()).unwrap();
         assert_eq!(load_events(dir.path()), events);
+    }
+
+    #[test]
+    fn sample_event_file_loses_nothing() {
+        let events = serde_json::json!(load_events(&sample_path("0.1/node")).all());
+        assert_json_includes(&events, &read_sample("0.1/node/events.json").parse().unwrap());
     }
 }

@@ -297,7 +297,28 @@ fn has_description(context: &Path, description: &str) -> bool {
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use forest_basics::testing::{read_sample, sample_path};
+
     use super::*;
+
+    #[test]
+    fn sample_key_files_of_a_user_are_found_and_give_the_same_credentials() {
+        let config = sample_path("0.1/operator/config-home").canonicalize().unwrap();
+        let env = EnvironmentVariables::from([("XDG_CONFIG_HOME", config.to_str().unwrap())]);
+        let keyring = ClientCredentialStore::for_forest(&"grove".parse().unwrap(), &env).unwrap();
+        let shop: NatsUserName = "shop".parse().unwrap();
+        let seed = keyring.read_seed(&shop).unwrap();
+        let read = |path: PathBuf| fs::read_to_string(path).unwrap();
+
+        assert_eq!(keyring.users(), std::slice::from_ref(&shop));
+        let key = keyring.read_public_key(&shop).unwrap().unwrap();
+        assert_eq!(key.to_string(), read_sample("0.1/operator/shop.public-key").trim());
+        assert_eq!(read(keyring.mqtt_password_path(&shop)), mqtt_password(&seed).expose());
+        assert!(read(keyring.leaf_config_path(&shop)).contains(seed.expose()));
+        assert!(read(keyring.ca_path()).starts_with("-----BEGIN CERTIFICATE-----"));
+        let context = keyring.context_path(&keyring.context_name(&shop));
+        assert!(has_description(&context, &keyring.description(&shop)));
+    }
 
     #[test]
     fn nkey_seed_file_and_nats_cli_context_exist_until_the_user_is_deleted() {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::nimsforest::LeaderLease;
+use forest_basics::binary::Sha256;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::testing::{assert_json_includes, parse_losslessly, read_sample, sample_path};
@@ -34,6 +35,10 @@ use morpheus::testing::{CliConfig, EnvironmentVariables, find_schema};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+
+/// The directories of published releases, each with the digest of its files.
+const FROZEN_DIRECTORIES: [(&str, &str); 1] =
+    [("0.1", "e2b603180bab324c8b72409187cc9dcf42f831411c381fccbc742bf11b31b49e")];
 
 fn grove() -> ForestId {
     "grove".parse().unwrap()
@@ -67,6 +72,29 @@ fn sealed_document() -> TrustedDocument {
 
 fn parse_lines<T: Serialize + DeserializeOwned>(name: &str) -> Vec<T> {
     read_sample(name).lines().map(parse_losslessly).collect()
+}
+
+/// Returns a digest of the names and contents of the files below `path`.
+fn digest_tree(path: &Path) -> Sha256 {
+    if path.is_file() {
+        return Sha256::digest(fs::read(path).unwrap());
+    }
+    let line =
+        |entry: fs::DirEntry| format!("{} {}\n", entry.file_name().display(), digest_tree(&entry.path()));
+    let mut lines: Vec<String> = fs::read_dir(path).unwrap().map(|entry| line(entry.unwrap())).collect();
+    lines.sort();
+    Sha256::digest(lines.concat())
+}
+
+#[test]
+fn samples_of_published_releases_are_unchanged() {
+    for (release, digest) in FROZEN_DIRECTORIES {
+        assert_eq!(
+            digest_tree(&sample_path(release)).to_string(),
+            digest,
+            "tests/formats/{release} has changed; restore it, and put new samples in a directory for this version"
+        );
+    }
 }
 
 #[test]

@@ -168,3 +168,14 @@ impl ScheduledJob for VerificationJob<'_> {
         self.is_retrying
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::state_file::tests::assert_reads_sample;
+
+    #[test]
+    fn sample_verification_history_loses_nothing() {
+        assert_reads_sample::<VerificationHistory>("verification-history.json");
+    }
+}

@@ -144,3 +144,9 @@ fn unknown_json_fields_in_the_leader_lease_are_ignored() {
     assert_eq!(lease, LeaderLease { holder: "n1".into(), term: 3, ..LeaderLease::default() });
     assert_eq!(serde_json::to_string(&lease).unwrap(), r#"{"holder":"n1","term":3}"#);
 }
+
+#[test]
+fn sample_held_lease_loses_nothing() {
+    let text = forest_basics::testing::read_sample("0.1/node/lease.json");
+    forest_basics::testing::parse_losslessly::<(String, HeldNimsforestLeaderLease)>(&text);
+}

@@ -60,3 +60,23 @@ pub(crate) fn add_to(
     };
     read().map_err(|err| CliError::local_io("read", &dir, &err))
 }
+
+#[cfg(test)]
+mod tests {
+    use forest_basics::testing::{read_sample, sample_path};
+    use forest_core::keys::OperatorKey;
+
+    use super::*;
+
+    #[test]
+    fn sample_of_known_operators_is_trusted_for_backups() {
+        let state = sample_path("0.1/operator/state-home").canonicalize().unwrap();
+        let env = EnvironmentVariables::from([("XDG_STATE_HOME", state.to_str().unwrap())]);
+        let key: OperatorKey = read_sample("0.1/operator/throwaway-operator.key").trim().parse().unwrap();
+
+        let mut trust = BackupTrust::default();
+        add_to(&mut trust, &"grove".parse().unwrap(), &env).unwrap();
+
+        assert_eq!(trust.operators, [key.public_key().clone()]);
+    }
+}

@@ -1,5 +1,6 @@
 //! The observed state of the agent's child processes.
 
+use forest_basics::binary::Sha256;
 use forest_host::atomic_file::FileIdentity;
 use forest_host::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
 use tokio::sync::mpsc;
@@ -65,6 +66,14 @@ impl ObservedChildProcess {
     pub(crate) const EXITED: Self = Self { pid: None, active: false, stopped: true, ..Self::RUNNING };
 }
 
+/// The result of comparing an engine process with the way in which this agent would start it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LaunchComparison {
+    pub pid: u32,
+    /// Whether the process has another command, another environment or other files.
+    pub is_outdated: bool,
+}
+
 /// The engine process and the program that it runs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ObservedEngine {
@@ -72,6 +81,10 @@ pub struct ObservedEngine {
     pub process: ObservedChildProcess,
     /// Pid and program of the last engine process that was identified. It may be the engine's standby server.
     pub program: Option<(u32, &'static dyn Engine)>,
+    /// Digest of the command that started the engine process, if the supervisor knows it.
+    pub command_digest: Option<Sha256>,
+    /// The latest comparison, which may be that of an earlier process.
+    pub launch: Option<LaunchComparison>,
     /// File identity of the engine binary.
     pub binary_identity: Option<FileIdentity>,
     /// File identity of the standby server's binary.
@@ -89,6 +102,7 @@ impl ObservedEngine {
     /// either has changed.
     pub(crate) fn merge_status(&mut self, settings: &AgentSettings, status: &ChildProcessStatus) -> bool {
         let has_changed = self.process.merge_status(status);
+        self.command_digest = status.command_digest;
         let Some(pid) = self.unidentified_pid() else { return has_changed };
         let program = configured_engine(settings).identify_process(settings, pid);
         let previous = std::mem::replace(&mut self.program, program.map(|program| (pid, program)));
@@ -127,6 +141,17 @@ impl ObservedEngine {
         self.program_of(pid).is_some_and(|program| !program.properties().reads_generated_config)
     }
 
+    /// Returns whether the engine process is an application that this agent would start differently. Returns `None`
+    /// while the process is still to be identified or compared.
+    #[must_use]
+    pub fn is_outdated_application(&self) -> Option<bool> {
+        let Some(pid) = self.pid() else { return Some(false) };
+        if self.program_of(pid)?.properties().reads_generated_config {
+            return Some(false);
+        }
+        self.launch.filter(|launch| launch.pid == pid).map(|launch| launch.is_outdated)
+    }
+
     fn program_of(&self, pid: u32) -> Option<&'static dyn Engine> {
         self.program.filter(|(identified_pid, _)| *identified_pid == pid).map(|(_, program)| program)
     }
@@ -157,5 +182,22 @@ mod tests {
         assert_eq!(running_name("nimsforest", Some((6, &NimsforestEngine))), None);
         assert_eq!(running_name("nimsforest", Some((7, &NimsforestEngine))), Some("nimsforest"));
         assert_eq!(running_name("nimsforest", Some((7, &NatsServerEngine))), Some("nats-server"));
+    }
+
+    #[test]
+    fn only_an_application_is_outdated_and_only_by_a_comparison_of_its_own_process() {
+        let is_outdated = |program: Option<&'static dyn Engine>, compared_pid| {
+            let engine = ObservedEngine {
+                process: ObservedChildProcess::RUNNING,
+                program: program.map(|program| (7, program)),
+                launch: Some(LaunchComparison { pid: compared_pid, is_outdated: true }),
+                ..ObservedEngine::default()
+            };
+            engine.is_outdated_application()
+        };
+        assert_eq!(is_outdated(Some(&NimsforestEngine), 7), Some(true));
+        assert_eq!(is_outdated(Some(&NatsServerEngine), 7), Some(false));
+        assert_eq!(is_outdated(Some(&NimsforestEngine), 6), None);
+        assert_eq!(is_outdated(None, 7), None);
     }
 }

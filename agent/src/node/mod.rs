@@ -25,7 +25,9 @@ mod status;
 mod step_stats;
 
 pub use backup::{BackupHistory, ScheduledBackupStatus};
-pub use child_process::{ChildProcessName, DesiredRunSender, ObservedChildProcess, ObservedEngine};
+pub use child_process::{
+    ChildProcessName, DesiredRunSender, LaunchComparison, ObservedChildProcess, ObservedEngine,
+};
 pub use cluster::ObservedCluster;
 pub use cluster_view::{PeerReportedLeader, ProbedClusterState, SystemAccountEndpoint};
 pub use cpu_history::CpuHistory;

@@ -16,8 +16,8 @@ use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
 use crate::node::nimsforest::ObservedNimsforest;
 use crate::node::{
-    AcceptedDocument, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess, ObservedCluster,
-    ObservedClusterRecord, ObservedEngine, ObservedNetwork, ObservedRegistry, ObservedShare,
+    AcceptedDocument, LaunchComparison, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess,
+    ObservedCluster, ObservedClusterRecord, ObservedEngine, ObservedNetwork, ObservedRegistry, ObservedShare,
     SystemAccountEndpoint,
 };
 use crate::servers::engine::EngineProperties;
@@ -132,6 +132,8 @@ pub enum ObservedStateUpdate {
     VanishedStore(Option<VanishedStore>),
     /// Current file identity of the engine binary.
     Binary(FileIdentity),
+    /// The comparison of the engine process with its desired launch options, if there are both.
+    EngineLaunch(Option<LaunchComparison>),
     /// Current file identity of the standby server's binary.
     StandbyBinary(FileIdentity),
     /// Number of the agent's firewall rules that are installed.
@@ -252,6 +254,7 @@ impl ObservedNodeState {
             ObservedStateUpdate::QuarantinedFiles(names) => self.share.quarantined_files = names.into(),
             ObservedStateUpdate::VanishedStore(store) => self.vanished_store = store,
             ObservedStateUpdate::Binary(identity) => self.engine.binary_identity = Some(identity),
+            ObservedStateUpdate::EngineLaunch(comparison) => self.engine.launch = comparison,
             ObservedStateUpdate::StandbyBinary(identity) => {
                 self.engine.standby_binary_identity = Some(identity);
             }

@@ -161,9 +161,20 @@ impl Planner<'_> {
             self.describe(ChangeAction::Change, "engine.standby_binary", detail + effect);
         }
 
-        self.describe_restarts("agents", &agents, "; their servers keep running");
+        self.describe_restarts("agents", &agents, "; their nats-servers keep running");
         let cause = if is_rollback { ", to run the previous binary" } else { ", to run the new binary" };
         self.describe_restarts("engines", &restarted, cause);
+
+        // Only the new agent knows how it starts NimsForest, so the safety check must allow for this restart.
+        let runs_nimsforest =
+            |node: &NodeId| report(node).is_some_and(|report| report.role == NimsforestRole::Active);
+        let mut adopting = nodes.clone();
+        adopting.retain(|node| {
+            runs_nimsforest(node) && (needs_agent(node) || is_at_gate(node)) && !restarted.contains(node)
+        });
+        let condition = ", if the new agent would start it with another command or environment";
+        self.describe_restarts("NimsForest", &adopting, condition);
+        restarted.extend(adopting);
 
         if !nodes.is_empty() || earlier.is_some() {
             let change = NodeChange::Binaries(Box::new(upgrade.clone()));

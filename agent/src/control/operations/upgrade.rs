@@ -1,6 +1,8 @@
 //! The daemon's part of an upgrade. The command has downloaded and tested the binaries, and has edited `agent.yaml`.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::binary::Sha256;
@@ -8,17 +10,23 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::rpc::RestartOptions;
+use forest_core::streams::ServerOperation;
+use forest_core::streams::data_guard::DataGuard;
 use forest_host::signals::StopOrReloadSignal;
 use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::control::protocol::{ControlRequest, RELOAD_TIMEOUT};
 use crate::node::BinaryDigests;
+use crate::node::nimsforest::role::DesiredNimsforestRole;
+use crate::servers::engine::EngineProperties;
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};
 
 /// Timeout for a new agent to find its engine.
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a new agent to learn how it would start the NimsForest that it has adopted.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ControlOperation {
     /// Asks the reconciler to reload the agent, as SIGHUP does. Returns only on failure. After a successful exec, the
@@ -92,6 +100,8 @@ impl ControlOperation {
             return Err(Fault::new(Reason::DownloadFailed, message));
         }
 
+        // An outdated NimsForest is not healthy, so the next steps would wait for it in vain.
+        self.restart_outdated_nimsforest(options).await?;
         if let Some(sha256) = engine {
             self.switch_engine(sha256, options).await?;
         }
@@ -99,6 +109,44 @@ impl ControlOperation {
             self.switch_standby_binary(sha256, options).await?;
         }
         Ok(self.wait_for_engine_adoption().await)
+    }
+
+    /// Gives NimsForest a planned restart if this agent would start it with another command or environment.
+    async fn restart_outdated_nimsforest(&mut self, options: RestartOptions) -> Result<(), Fault> {
+        if !EngineProperties::of(&self.daemon.settings).has_standby_server {
+            return Ok(());
+        }
+
+        self.wait_for_engine_adoption().await;
+        let deadline = Instant::now() + COMPARISON_TIMEOUT;
+        let observed = self.daemon.observed.clone();
+        let is_outdated = || {
+            let observed = observed.borrow();
+            // A switchover needs the node's role.
+            let has_role =
+                observed.nimsforest.failover_status.desired_role() != DesiredNimsforestRole::Unknown;
+            observed.engine.is_outdated_application().filter(|is_outdated| has_role || !is_outdated)
+        };
+        while is_outdated().is_none() && self.wait_for_next_status(deadline).await {}
+        if is_outdated() != Some(true) {
+            return Ok(());
+        }
+
+        // The command could not know that this restart is due, so it has not checked the effects on data.
+        if !options.is_rollback {
+            let operation = ServerOperation::Restart { nodes: vec![self.daemon.settings.node.to_string()] };
+            let streams = self.daemon.streams.clone();
+            let read = move || {
+                let streams = streams.clone();
+                async move { Ok::<_, Infallible>(Arc::unwrap_or_clone(streams.gather_current().await)) }
+            };
+            DataGuard::check(&operation, read).await.plan().approve(options.accept_data_loss)?;
+        }
+
+        self.note(
+            "restarting NimsForest, which runs with another command or environment than it would get now",
+        );
+        self.restart(options).await.map(drop)
     }
 
     /// Restarts the engine unless it already runs the installed binary, which has the digest `sha256`.

@@ -20,7 +20,8 @@ use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::nimsforest::output_leaders;
 use crate::node::{
-    ChildProcessName, DesiredRunSender, ObservedClusterMember, ObservedNodeState, ObservedStateUpdate,
+    ChildProcessName, DesiredRunSender, LaunchComparison, ObservedClusterMember, ObservedNodeState,
+    ObservedStateUpdate,
 };
 use crate::reconciler::steps::{
     ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
@@ -67,6 +68,7 @@ struct EngineComparison {
     decision: ReconcileDecision<EngineProcessAction>,
     /// The facts to persist for later runs of the agent.
     updates: Vec<EngineFactToPersist>,
+    launch: Option<LaunchComparison>,
 }
 
 impl EngineReconcileStep {
@@ -120,7 +122,7 @@ impl EngineReconcileStep {
         };
         let inputs = self.collect_inputs(observed, &desired)?;
         let (decision, updates) = decide(&inputs, &desired, &self.state());
-        Ok(EngineComparison { desired, decision, updates })
+        Ok(EngineComparison { desired, decision, updates, launch: inputs.launch_comparison() })
     }
 
     /// Fails if the engine or the witness runs with options that only a restart can bring up to date.
@@ -173,9 +175,9 @@ impl ReconcileStep for EngineReconcileStep {
         let observed_copy = observed.clone();
         let store = RunningEngineStore::observe(&self.settings, &observed);
         let comparison = run_blocking(move || step.compare(&observed_copy, id_conflict)).await;
-        let (mut result, updates) = match comparison {
-            Ok(EngineComparison { decision, updates, .. }) => (decision.into(), updates),
-            Err(fault) => (Err(fault), Vec::new()),
+        let (mut result, updates, launch) = match comparison {
+            Ok(EngineComparison { decision, updates, launch, .. }) => (decision.into(), updates, launch),
+            Err(fault) => (Err(fault), Vec::new(), None),
         };
 
         let is_responding =
@@ -186,7 +188,7 @@ impl ReconcileStep for EngineReconcileStep {
             result = Err(fault);
         }
 
-        let mut observed_updates = Vec::new();
+        let mut observed_updates = vec![ObservedStateUpdate::EngineLaunch(launch)];
         if let Ok((download, identity)) = self.inspect_standby_binary(&observed).await {
             observed_updates.extend(identity.map(ObservedStateUpdate::StandbyBinary));
             // An upgrade changes the configured digest while nothing else has to be done.

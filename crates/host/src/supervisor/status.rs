@@ -1,5 +1,6 @@
 //! The status that a supervisor publishes for its child.
 
+use forest_basics::binary::Sha256;
 use forest_basics::engine_exit::LastEngineExit;
 
 use super::log::{RetainedRunLog, WorkByComponent};
@@ -27,6 +28,9 @@ pub struct ChildProcessStatus {
     pub spawn_error: Option<SpawnError>,
     /// Whether the running process was started by a previous agent.
     pub adopted: bool,
+    /// The [digest](super::ChildCommand::digest) of the command that started the running process. It is unknown for an
+    /// adopted process whose pid record was lost.
+    pub command_digest: Option<Sha256>,
     /// Whether the child process's running command is unknown or differs from the desired one. The next start uses the
     /// desired command.
     pub pending_change: bool,

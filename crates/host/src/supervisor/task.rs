@@ -398,6 +398,7 @@ impl SupervisorTask {
             crash_loop: self.state.crash_loop,
             ignores_sigterm: self.state.ignores_sigterm,
             adopted: running.is_some_and(|running| running.adopted),
+            command_digest: running.and_then(|running| running.command_digest.as_ref()?.parse().ok()),
             pending_change: running.is_some_and(changed),
             log_tail: log.tail.clone(),
             run_log: log.run_log.clone(),

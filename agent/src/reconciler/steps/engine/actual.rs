@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use forest_basics::fault::Fault;
 use forest_core::nats::quirks::needs_client_gate;
+use forest_host::supervisor::ChildCommand;
 
 use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
@@ -84,9 +85,9 @@ impl EngineReconcileStep {
         let launch_match = match (pid, run.spec_for(observed.engine.running_program(settings))) {
             (Some(pid), Some(process_spec)) => {
                 let digest = EngineLaunchConfigHash::new(settings, &process_spec.command);
-                let has_current_files = !observed.engine.is_application_process(pid)
-                    || files::are_installed(settings, &observed.share.engine_files());
-                if has_current_files && digest.matches_process(pid)? {
+                let is_outdated_application = observed.engine.is_application_process(pid)
+                    && !self.is_application_current(observed, &process_spec.command);
+                if !is_outdated_application && digest.matches_process(pid)? {
                     LaunchOptionsMatch::Matches(digest)
                 } else {
                     LaunchOptionsMatch::Differs
@@ -110,5 +111,13 @@ impl EngineReconcileStep {
             is_restart_complete: restart.is_request_complete,
             swap: self.swap_inputs(observed, run),
         })
+    }
+
+    /// Returns whether the running application has the signed files, and was started with `command`. That covers the
+    /// variables that the agent itself sets, which may differ from those of the agent that started the process.
+    fn is_application_current(&self, observed: &ObservedClusterMember, command: &ChildCommand) -> bool {
+        let has_command =
+            observed.engine.command_digest.is_none_or(|digest| digest.to_string() == command.digest());
+        has_command && files::are_installed(&self.settings, &observed.share.engine_files())
     }
 }

@@ -15,7 +15,7 @@ use super::restart::PendingEngineRestart;
 use super::swap;
 use crate::membership::join_marker::MetaGroupJoinPhase;
 use crate::membership::restart_order;
-use crate::node::ObservedChildProcess;
+use crate::node::{LaunchComparison, ObservedChildProcess};
 use crate::reconciler::steps::ReconcileDecision;
 use crate::servers::engine::launch_digest::EngineLaunchConfigHash;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
@@ -66,16 +66,27 @@ pub(super) struct EngineReconcileInputs<'a> {
     pub(super) actual: ObservedEngineState<'a>,
 }
 
+impl EngineReconcileInputs<'_> {
+    pub(super) fn launch_comparison(&self) -> Option<LaunchComparison> {
+        let is_outdated = match self.actual.launch_match {
+            LaunchOptionsMatch::Matches(_) => false,
+            LaunchOptionsMatch::Differs => true,
+            LaunchOptionsMatch::NoLaunchSpec => return None,
+        };
+        Some(LaunchComparison { pid: self.child.pid?, is_outdated })
+    }
+}
+
 /// How the running engine's launch options (environment, arguments and files) compare with the current configuration.
 #[derive(Default)]
 pub(super) enum LaunchOptionsMatch {
     /// The engine was started with the currently configured launch options. Their hash is persisted.
     Matches(EngineLaunchConfigHash),
     /// The engine was started with launch options that differ from the configured ones.
-    #[default]
     Differs,
     /// There are no desired launch options to compare with, as with a NimsForest process on a node that does not know
     /// yet whether it should run it.
+    #[default]
     NoLaunchSpec,
 }
 
@@ -265,7 +276,7 @@ fn decide_process(
 
 fn restart_needed_fault(pid: u32) -> Fault {
     let message = format!(
-        "the engine (pid {pid}) needs a restart: node_id, listen or engine (including its environment \
+        "the engine (pid {pid}) needs a restart: node_id, listen or engine (including its command, environment \
          variables and files) changed since it started"
     );
     Fault::new(Reason::EngineRestartNeeded, message)

@@ -45,7 +45,7 @@ async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
     let initial_lines = status.log_tail.len();
     let has_new_lines = |status: &ChildProcessStatus| status.log_tail.len() >= (initial_lines + 5).min(20);
     let status = wait_for(&handle, "new log lines", has_new_lines).await;
-    assert!(!status.pending_change, "{status:?}");
+    assert!(!status.pending_change && status.command_digest.is_some(), "{status:?}");
     let numbers: Vec<u32> = status.log_tail.iter().map(|line| line[5..].parse().unwrap()).collect();
     assert!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "{numbers:?}");
     assert_eq!(fixture.group_leaders(), [pid]);

@@ -54,6 +54,10 @@ jobs:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:
           persist-credentials: false
+          # The slow tier builds the commit in tests/previous-release.txt. A depth of 0 fetches the whole history.
+          fetch-depth: ${{ startsWith(matrix.target, 'test-slow') && '0' || '1' }}
+      - name: Let git read the checkout, which belongs to another user than the container's
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: Swatinem/rust-cache@6323deb102c322ba6fcbdcafc7e3dddab59af2b6 # v2.9.2
       # It installs the S3 servers.
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7

@@ -34,6 +34,7 @@ pub mod pebble;
 pub mod permissions;
 pub mod plain_snapshot;
 pub mod ports;
+pub mod previous_release;
 pub mod process;
 pub mod readers;
 pub mod release;

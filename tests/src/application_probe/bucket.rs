@@ -10,7 +10,7 @@ use crate::client::retry;
 const BUCKET: &str = "probe";
 
 /// The keys whose writes were acknowledged. Each has itself as its value.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct BucketRecord {
     keys: Vec<String>,
 }

@@ -22,7 +22,7 @@ const ABSENT_CONSUMER: &str = "absent";
 const FRAGILE_CONSUMER: &str = "fragile";
 
 /// The work that an interest stream and its consumers have confirmed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct InterestRecord {
     pub(super) work: StreamRecord,
 }

@@ -62,7 +62,7 @@ impl ProbeFailure {
 }
 
 /// A set of small applications, with the record of their work.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ApplicationProbe {
     replicated: stream::StreamRecord,
     single: stream::StreamRecord,

@@ -32,7 +32,7 @@ const PACKET_ID: &[u8] = &[0, 1];
 const MAX_BODY_BYTES: u8 = 127;
 
 /// The topics that have a retained message. Each has itself as its payload.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct RetainedMessageRecord {
     topics: Vec<String>,
 }

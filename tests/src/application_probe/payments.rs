@@ -8,7 +8,7 @@ use crate::client::BlockingJetStreamTestClient;
 use crate::nimsforest::{HumusTaskCounter, PAYMENT_SUBJECT, payment_message, payments_in_soil};
 
 /// The numbers of the acknowledged payments.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct PaymentRecord {
     acknowledged: Vec<u64>,
 }

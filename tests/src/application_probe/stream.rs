@@ -17,7 +17,7 @@ const CONSUMER: &str = "worker";
 const CONCURRENT_READS: usize = 25;
 
 /// The work that a stream and its consumer have confirmed.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct StreamRecord {
     pub(super) name: &'static str,
     /// The sequence and the payload of every acknowledged message.

@@ -23,6 +23,8 @@ pub(super) const MAX_REMEDIES: usize = 3;
 pub(super) struct Journey {
     pub(super) forest: JourneyForest,
     pub(super) probe: ApplicationProbe,
+    /// The probe's record at a backup that a later step restores.
+    pub(super) probe_at_backup: Option<ApplicationProbe>,
     /// The probe's login, and the nodes whose URLs it has. The steps for NimsForest add their own users.
     login: Option<(ExternalLogin, Vec<JourneyNode>)>,
     orders: OrderCounts,
@@ -46,7 +48,14 @@ impl Journey {
     pub(super) fn plant(mut forest: JourneyForest, nodes: usize) -> Self {
         forest.plant(nodes);
         let probe = install_probe(&forest, nodes);
-        Self { forest, probe, login: None, orders: OrderCounts::default(), expectation: Expectation::Healthy }
+        Self {
+            forest,
+            probe,
+            probe_at_backup: None,
+            login: None,
+            orders: OrderCounts::default(),
+            expectation: Expectation::Healthy,
+        }
     }
 
     /// Starts new applications, after the forest was torn down and planted again.

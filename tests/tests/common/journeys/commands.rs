@@ -13,6 +13,7 @@ use forest_tests::{executables, nats, nimsforest};
 use serde_json::{Value, json};
 
 use super::agreement::{Expectation, Journey};
+use super::deploy::engine_pids;
 use super::faults::{add_messages, copy_dir};
 use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use super::unchanged::assert_no_change_requests;
@@ -194,7 +195,9 @@ pub(super) fn set_a_variable_and_restart(journey: &mut Journey) {
 pub(super) fn upgrade_the_agent(journey: &mut Journey) {
     let forest = &journey.forest;
     copy_with_another_digest(&stripped_agent_binary(), &forest.home().join("new-agent"));
+    let pids = engine_pids(forest);
     assert_eq!(forest.run_ok("upgrade grove --agent-binary new-agent --timeout 5m")["result"], "applied");
+    assert_eq!(engine_pids(forest), pids, "no engine should restart");
 }
 
 pub(super) fn upgrade_the_engine(journey: &mut Journey) {

@@ -160,7 +160,7 @@ fn assert_internals_are_out_of_reach(forest: &JourneyForest, login: &ExternalLog
 }
 
 /// Publishes before, during and after `work`, and returns the numbers of the acknowledged payments.
-fn pay_during(forest: &JourneyForest, login: &ExternalLogin, work: impl FnOnce()) -> Vec<u64> {
+pub(super) fn pay_during(forest: &JourneyForest, login: &ExternalLogin, work: impl FnOnce()) -> Vec<u64> {
     let publisher = NimsforestLoadPublisher::start_external(forest.network(), OPERATOR_HOST, login);
     let wait_for_more = || {
         let goal = publisher.acknowledged_count() + 20;

@@ -60,6 +60,8 @@ pub(super) struct JourneyForest {
     pub(super) used_machines: Cell<usize>,
     /// The operator's second device for a cloud forest. The two take turns with the steps.
     pub(super) idle_device: Option<OperatorMachineFixture>,
+    /// The directory of an earlier morpheus and forest-agent, while the operator of ssh machines still uses those.
+    pub(super) previous_programs: Option<PathBuf>,
 }
 
 impl JourneyForest {
@@ -73,6 +75,7 @@ impl JourneyForest {
             pebble: None,
             used_machines: Cell::new(0),
             idle_device: None,
+            previous_programs: None,
         }
     }
 
@@ -84,11 +87,13 @@ impl JourneyForest {
     }
 
     pub(super) fn plant(&mut self, nodes: usize) {
-        let agent = || format!("--agent-binary {}", stripped_agent_binary().display());
         let target = match &mut self.hosts {
             JourneyHosts::HandMade(hosts) => return hosts.start_nodes(nodes),
             JourneyHosts::Ssh(_) if !self.runs_nimsforest => return self.plant_from_spec(nodes),
-            JourneyHosts::Ssh(_) => format!("ssh {} {}", self.take_machines(nodes).join(" "), agent()),
+            JourneyHosts::Ssh(_) => {
+                let machines = self.take_machines(nodes).join(" ");
+                format!("ssh {machines} --agent-binary {}", self.agent_binary().display())
+            }
             JourneyHosts::Cloud { .. } => return releases::plant_the_first_release(self, nodes),
             JourneyHosts::Local(_) if self.runs_nimsforest => {
                 format!("local --nodes {nodes} --accept-exposure")
@@ -126,7 +131,12 @@ impl JourneyForest {
         let machines = self.take_machines(nodes).join(", ");
         let engine = format!("engine: {{ binary: {}, env: [ANTHROPIC_API_KEY] }}", nats::server().display());
         let mut apply = self.apply_command(&format!("machines: [{machines}]\n{engine}"));
-        run_command(apply.arg("--agent-binary").arg(stripped_agent_binary())).assert_exit_code(0);
+        run_command(apply.arg("--agent-binary").arg(self.agent_binary())).assert_exit_code(0);
+    }
+
+    /// Returns the agent that belongs to the operator's morpheus.
+    fn agent_binary(&self) -> PathBuf {
+        self.previous_programs.as_ref().map_or_else(stripped_agent_binary, |dir| dir.join("forest-agent"))
     }
 
     /// Returns the names of `count` ssh machines that no node has had. Other providers need none.
@@ -176,6 +186,11 @@ impl JourneyForest {
         let args: Vec<_> = line.split_whitespace().chain(["--json", "--yes"]).collect();
         let mut command = match &self.hosts {
             JourneyHosts::Local(cli) => cli.raw_command(&args),
+            JourneyHosts::Ssh(machines) if let Some(dir) = &self.previous_programs => {
+                let mut command = machines.command(&dir.join("morpheus").display().to_string());
+                command.args(&args);
+                command
+            }
             JourneyHosts::Ssh(machines) => machines.morpheus(&args),
             JourneyHosts::Cloud { cloud, cli } => {
                 cloud.grant_ssh_access(cli);
@@ -385,6 +400,10 @@ impl JourneyForest {
 
     pub(super) fn state_dir(&self, node: &JourneyNode) -> PathBuf {
         self.node_dir(node, "state", "var-lib/forest-agent")
+    }
+
+    pub(super) fn runtime_dir(&self, node: &JourneyNode) -> PathBuf {
+        self.node_dir(node, "run", "run/forest-agent")
     }
 
     pub(super) fn data_dir(&self, node: &JourneyNode) -> PathBuf {

@@ -5,6 +5,7 @@
 //! tests of the journeys of its own tier.
 
 mod accounts;
+mod adoption;
 mod agreement;
 mod balance;
 mod busy;
@@ -24,6 +25,7 @@ mod interrupted;
 mod mqtt_sessions;
 mod plans;
 mod power_loss;
+mod previous_release;
 mod releases;
 mod rescue;
 mod runner;
@@ -95,6 +97,26 @@ journeys! {
         hand_made::leave_with_the_single_replica(3),
     }
 
+    Slow upgrade_of_nats_servers on previous_release {
+        previous_release::apply_a_spec(3),
+        previous_release::take_a_backup(3),
+        previous_release::upgrade_under_traffic(3),
+        previous_release::old_specs_plan_only_what_the_changelog_announces(3),
+        previous_release::restart_every_node(3),
+        previous_release::old_backup_restores(3),
+        previous_release::old_credentials_work(3),
+    }
+
+    Slow upgrade_of_nimsforest on previous_release_with_nimsforest {
+        previous_release::apply_a_spec(3),
+        previous_release::take_a_backup(3),
+        previous_release::upgrade_under_traffic(3),
+        previous_release::old_specs_plan_only_what_the_changelog_announces(3),
+        previous_release::restart_every_node(3),
+        previous_release::old_backup_restores(3),
+        previous_release::old_credentials_work(3),
+    }
+
     Slow local_commands on local {
         plans::shortcuts_plan_the_same_as_apply(3),
         plans::upgrade_asks_and_ends_at_the_leader(3),
@@ -139,6 +161,7 @@ journeys! {
         commands::change_the_sync_interval(3),
         commands::set_a_variable_and_restart(3),
         commands::upgrade_the_agent(3),
+        adoption::upgrade_restarts_only_the_outdated_nimsforest(3),
         commands::upgrade_the_engine(3),
         commands::verify_and_repair_a_replica(3),
         commands::back_up_and_restore_streams(3),
@@ -201,6 +224,7 @@ journeys! {
         deploy::start_fails_while_nimsforest_is_suspended(1),
         deploy::files_that_do_not_work_are_rolled_back(1),
         standbys::new_standby_binary_reaches_the_witness(1),
+        adoption::restart_in_an_upgrade_loses_no_data_unasked(1),
         mqtt_sessions::stop_ends_only_clean_sessions(1),
     }
 

@@ -7,6 +7,7 @@ use forest_tests::nats;
 use forest_tests::netns::{SimulatedHostsBridgeNetwork, run_in_namespace};
 use forest_tests::nimsforest::shop;
 use forest_tests::pebble::{PebbleServer, SHORTLIVED_LIFETIME};
+use forest_tests::previous_release::programs_dir;
 use forest_tests::s3_server::{S3Implementation, S3Server};
 use forest_tests::ssh::SimulatedSshMachines;
 
@@ -75,6 +76,18 @@ pub(super) fn built_in_share_nimsforest(travel: Travel<'_>) {
 pub(super) fn ssh_nimsforest(travel: Travel<'_>) {
     let hosts = JourneyHosts::Ssh(machines_with_share(MACHINE_COUNT));
     travel(JourneyForest { runs_nimsforest: true, ..JourneyForest::on(hosts) });
+}
+
+/// Like [`built_in_share`], with the programs of the previous release.
+pub(super) fn previous_release(travel: Travel<'_>) {
+    let programs = programs_dir();
+    built_in_share(&|forest| travel(JourneyForest { previous_programs: Some(programs.clone()), ..forest }));
+}
+
+/// Like [`ssh_nimsforest`], with the programs of the previous release.
+pub(super) fn previous_release_with_nimsforest(travel: Travel<'_>) {
+    let programs = programs_dir();
+    ssh_nimsforest(&|forest| travel(JourneyForest { previous_programs: Some(programs.clone()), ..forest }));
 }
 
 /// A NimsForest forest in the simulated cloud, whose machines run their user data. It needs root.

@@ -1,0 +1,159 @@
+//! The steps that take a forest of the previous release to this one. Until [`upgrade_under_traffic`], every command and
+//! every agent is that of the previous release, so those steps may use only what it offers.
+//!
+//! Later steps need what earlier ones have left in the operator's home directory, so `FOREST_STEP` cannot select them.
+
+use std::fs;
+
+use forest_basics::binary::Sha256;
+use forest_tests::application_probe::{ExternalLogin, REPLICATED_STREAM};
+use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::executables::built_binary;
+use forest_tests::nimsforest::{WebhookLoadSender, WebhookTransport, shop};
+use serde_json::Value;
+
+use super::agreement::Journey;
+use super::deploy::{engine_pids, wait_until_in_soil};
+use super::external::{pay_during, read_log};
+use super::forest::{JourneyForest, OPERATOR_HOST};
+use super::webhooks::{addresses, assert_every_webhook_runs_once};
+
+/// The spec as the operator wrote it.
+const WRITTEN_SPEC: &str = "previous.yaml";
+/// The directory of the spec as the previous morpheus exported it.
+const EXPORT_DIR: &str = "previous-export";
+/// The login of the user `probe` as the previous morpheus printed it.
+const LOGIN_FILE: &str = "previous-login.json";
+const BACKUP_DIR: &str = "./previous-backups";
+
+const DECLARATIONS: &str = "streams: { ORDERS: { subjects: ['orders.>'], consumers: { billing: {} } } }
+kv: { settings: { history: 5 } }";
+/// A forest of nats-servers has the user already.
+const NIMSFOREST_KEYS: &str =
+    "users: { probe: { unrestricted: true } }\nports: { webhooks: { port: 8081, from: [any] } }";
+const WEBHOOKS_PER_SECOND: u32 = 10;
+
+/// Declares streams and a user, and gives NimsForest an application that takes webhooks.
+pub(super) fn apply_a_spec(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let mut keys = format!("{}\n{DECLARATIONS}", forest.member_keys(0));
+    if forest.runs_nimsforest {
+        shop::write_files(&forest.home().join("shop"));
+        keys = format!("{keys}\n{NIMSFOREST_KEYS}\n{}", shop::ENGINE_KEYS);
+    }
+    run_command(forest.apply_command(&keys).envs(shop::VARIABLES)).assert_exit_code(0);
+
+    fs::copy(forest.home().join("spec.yaml"), forest.home().join(WRITTEN_SPEC)).unwrap();
+    forest.run_ok(&format!("export grove --dir {EXPORT_DIR}"));
+    let login = forest.run_ok("user add grove probe")["details"].take();
+    fs::write(forest.home().join(LOGIN_FILE), login.to_string()).unwrap();
+}
+
+pub(super) fn take_a_backup(journey: &mut Journey) {
+    journey.forest.create_backup(&format!("--to {BACKUP_DIR}"));
+    journey.probe_at_backup = Some(journey.probe.clone());
+}
+
+/// Follows the upgrade guide. The check after this step finds out whether the probe's traffic has survived.
+pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
+    journey.forest.previous_programs = None;
+    let forest = &journey.forest;
+    let engines_before = engine_pids(forest);
+    let ingress_starts_before = count_ingress_starts(forest);
+
+    journey.probe.with_traffic(&forest.connect(), || {
+        with_payments(forest, || {
+            assert_eq!(forest.run_ok("upgrade grove --bundled-agent --timeout 5m")["result"], "applied");
+        });
+    });
+
+    let digest = Sha256::digest(fs::read(built_binary("forest-agent")).unwrap()).to_string();
+    for node in forest.nodes() {
+        assert_eq!(forest.health(&node)["binaries"]["agent"], digest, "{}", node.id);
+    }
+    assert_eq!(count_ingress_starts(forest), ingress_starts_before, "an ingress server has restarted");
+
+    // A restart of NimsForest also replaces the standby server of the node to which it moves.
+    let allowed = if forest.runs_nimsforest { 2 } else { 0 };
+    let engines = engine_pids(forest);
+    let replaced = engines.iter().zip(&engines_before).filter(|(now, before)| now != before).count();
+    assert!(replaced <= allowed, "the engines have changed from {engines_before:?} to {engines:?}");
+}
+
+/// Runs `work` while NimsForest gets payments as webhooks and from an external client. None of them may be lost, and no
+/// webhook may be refused or repeated.
+fn with_payments(forest: &JourneyForest, work: impl FnOnce()) {
+    if !forest.runs_nimsforest {
+        return work();
+    }
+
+    let transport = WebhookTransport::Http;
+    let sender = WebhookLoadSender::start(
+        forest.network(),
+        OPERATOR_HOST,
+        transport,
+        addresses(forest),
+        WEBHOOKS_PER_SECOND,
+    );
+    sender.wait_for_more();
+
+    let published = pay_during(forest, &previous_login(forest), work);
+
+    wait_until_in_soil(forest, &published);
+    assert_every_webhook_runs_once(forest, sender);
+}
+
+/// Returns how often the ingress server of each node has started.
+fn count_ingress_starts(forest: &JourneyForest) -> Vec<usize> {
+    let count = |node| read_log(forest, node, "ingress").matches("Starting nats-server").count();
+    forest.nodes().iter().map(count).collect()
+}
+
+/// The servers then run with nothing that the previous agents have generated.
+pub(super) fn restart_every_node(journey: &mut Journey) {
+    journey.forest.run_ok("node restart grove --timeout 5m");
+}
+
+/// The next check finds the messages and consumer positions as they were at the backup.
+pub(super) fn old_backup_restores(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let count_messages = || forest.stream_info(REPLICATED_STREAM)["state"]["messages"].as_u64().unwrap();
+    let count_before = count_messages();
+
+    forest.run_ok(&format!(
+        "backup restore grove --from {BACKUP_DIR} --overwrite --no-safety-backup --timeout 5m"
+    ));
+
+    assert!(count_messages() < count_before, "the messages since the backup should be gone");
+    journey.probe = journey.probe_at_backup.take().expect("an earlier step takes the backup");
+}
+
+pub(super) fn old_credentials_work(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let login = previous_login(forest);
+
+    forest.network().in_namespace(OPERATOR_HOST, || {
+        BlockingJetStreamTestClient::connect_as(&login).publish_numbered("orders.new", 3);
+    });
+
+    assert_eq!(forest.stream_info("ORDERS")["state"]["messages"], 3);
+}
+
+/// The changelog must name the subject of each change, in backticks and in the section of this version.
+pub(super) fn old_specs_plan_only_what_the_changelog_announces(journey: &mut Journey) {
+    let changelog = include_str!("../../../../CHANGELOG.md");
+    let this_version = changelog.split("\n## ").nth(1).unwrap();
+    let is_announced =
+        |change: &Value| this_version.contains(&format!("`{}`", change["subject"].as_str().unwrap()));
+
+    for spec in [WRITTEN_SPEC, &format!("{EXPORT_DIR}/grove.yaml")] {
+        let mut apply = journey.forest.command(&format!("apply -f {spec} --dry-run"));
+        let plan = run_command(apply.envs(shop::VARIABLES)).assert_exit_code(0).json();
+        assert!(plan["changes"].as_array().unwrap().iter().all(is_announced), "{spec}: {plan:#}");
+    }
+}
+
+fn previous_login(forest: &JourneyForest) -> ExternalLogin {
+    serde_json::from_slice(&fs::read(forest.home().join(LOGIN_FILE)).unwrap()).unwrap()
+}

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use axum::Router;
+use axum::body::Bytes;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{self, Next};
@@ -27,6 +28,8 @@ const OK_BODY: &str = r#"{"status":"ok"}"#;
 /// The key of a webhook's body whose text the fake logs as a line of its own. A sender can achieve that with the real
 /// NimsForest too.
 const LOG_LINE_KEY: &str = "fake_log_line";
+/// The largest event that fits into a message of 1 MiB, in base64 and with its envelope.
+const MAX_EVENT_BYTES: usize = ((1 << 20) - 80) / 4 * 3;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -38,7 +41,7 @@ struct NimsforestConfigFile {
     songbirds: BTreeMap<String, SongbirdConfig>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 struct NimsforestDataSourceConfig {
     r#type: String,
@@ -46,6 +49,8 @@ struct NimsforestDataSourceConfig {
     path: String,
     /// The key of a webhook's signature, or `${NAME}` for the value of an environment variable.
     secret: String,
+    /// The headers of a webhook that its event includes.
+    headers: Vec<String>,
     /// The interval of a timed source, such as `30s`.
     interval: String,
 }
@@ -226,15 +231,57 @@ fn start_timed_sources(config: &NimsforestConfigFile, application: &FakeNimsfore
 
 /// Returns whether a webhook request has the HMAC-SHA256 signature that `secret` requires. An empty secret requires
 /// none.
-fn has_valid_signature(secret: &str, headers: &HeaderMap, body: &str) -> bool {
+fn has_valid_signature(secret: &str, headers: &HeaderMap, body: &[u8]) -> bool {
     let signature = headers.get("X-Signature-256").and_then(|value| value.to_str().ok()).unwrap_or_default();
     let signature = const_hex::decode(signature.trim_start_matches("sha256=")).unwrap_or_default();
     let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
-    secret.is_empty() || hmac::verify(&key, body.as_bytes(), &signature).is_ok()
+    secret.is_empty() || hmac::verify(&key, body, &signature).is_ok()
 }
 
-/// Starts the webhook server. A webhook publishes the request body to NimsForest's input stream RIVER, and its status
-/// code shows whether that succeeded.
+/// Publishes the body of a request for the source `name` to NimsForest's input stream RIVER. The status shows whether that
+/// succeeded, and is 500 also if it never can.
+async fn handle_webhook(
+    application: &FakeNimsforestApplication,
+    name: &str,
+    source: &NimsforestDataSourceConfig,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> (StatusCode, &'static str) {
+    let secret = match source.secret.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
+        Some(variable) => std::env::var(variable).unwrap_or_default(),
+        None => source.secret.clone(),
+    };
+    if !has_valid_signature(&secret, headers, body) {
+        return (StatusCode::UNAUTHORIZED, "Invalid signature\n");
+    }
+
+    let body: Value = match serde_json::from_slice(body) {
+        Ok(body) => body,
+        Err(_) if source.r#type == "telegram" => return (StatusCode::BAD_REQUEST, "Invalid update\n"),
+        Err(_) => return (StatusCode::INTERNAL_SERVER_ERROR, "Failed to process payload\n"),
+    };
+    if let Some(line) = body[LOG_LINE_KEY].as_str() {
+        log(line);
+    }
+
+    let mut event = json!({ "body": body, "timestamp": jiff::Timestamp::now().to_string(), "source": name });
+    for header in &source.headers {
+        if let Some(value) = headers.get(header) {
+            event["headers"][header] = String::from_utf8_lossy(value.as_bytes()).into();
+        }
+    }
+
+    // Go's encoder writes each of these characters as an escape of six bytes.
+    let text = event.to_string();
+    let fits = text.len() + 5 * text.matches(['<', '>', '&']).count() <= MAX_EVENT_BYTES;
+    if fits && application.publish_to_river(&source.publishes, &event).await.is_ok() {
+        (StatusCode::OK, OK_BODY)
+    } else {
+        (StatusCode::INTERNAL_SERVER_ERROR, "Failed to process webhook\n")
+    }
+}
+
+/// Starts the webhook server.
 async fn start_webhooks(
     settings: &FakeNimsforestConfig,
     config: &NimsforestConfigFile,
@@ -251,24 +298,10 @@ async fn start_webhooks(
     let mut router = Router::new().route("/health", get(OK_BODY));
     for (name, source) in sources {
         let application = application.clone();
-        let publishes = source.publishes.clone();
         let name = name.clone();
-        let secret = match source.secret.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
-            Some(variable) => std::env::var(variable).unwrap_or_default(),
-            None => source.secret.clone(),
-        };
-        let handler = move |headers: HeaderMap, body: String| async move {
-            if !has_valid_signature(&secret, &headers, &body) {
-                return (StatusCode::UNAUTHORIZED, "Invalid signature");
-            }
-            let body: Value = serde_json::from_str(&body).unwrap_or_default();
-            if let Some(line) = body[LOG_LINE_KEY].as_str() {
-                log(line);
-            }
-            match application.publish_to_river(&publishes, &json!({ "body": body, "source": name })).await {
-                Ok(()) => (StatusCode::OK, OK_BODY),
-                Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "Failed to process webhook"),
-            }
+        let own_source = source.clone();
+        let handler = move |headers: HeaderMap, body: Bytes| async move {
+            handle_webhook(&application, &name, &own_source, &headers, &body).await
         };
         router = router.route(&source.path, post(handler));
     }

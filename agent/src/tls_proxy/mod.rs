@@ -33,8 +33,9 @@ use crate::health::{AcceptedConnection, ConnActivity};
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for connecting to the application, which only takes long if its backlog is full.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time in which a connection passes no byte in either direction.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time in which a connection passes no byte in either direction. It exceeds the minute for which many senders
+/// and proxies reuse a connection, because a request that meets the close would fail.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// Size of the buffer for each direction, which is the most that a TLS record holds.
 const BUFFER_BYTES: usize = 16 << 10;
 

@@ -165,6 +165,9 @@ pub enum AgentCliSubcommand {
     /// Back up the forest's streams from this node
     #[command(subcommand)]
     Backup(BackupSubcommand),
+    /// List, deliver or discard the webhooks that the forest stored while no NimsForest was operational
+    #[command(subcommand)]
+    Webhooks(WebhooksSubcommand),
     /// Print a shell completion script
     #[command(after_help = "Examples:\n  forest-agent completions bash >> ~/.bashrc")]
     Completions {
@@ -265,6 +268,32 @@ impl DataSafetyArgs {
     pub fn restart_options(self, wait: Duration, allow_downgrade: bool) -> RestartOptions {
         RestartOptions { wait, accept_data_loss: self.accept_data_loss, allow_downgrade, is_rollback: false }
     }
+}
+
+/// The subcommands of `forest-agent webhooks`.
+#[derive(Debug, Subcommand)]
+#[command(after_help = "Examples:\n  forest-agent webhooks list\n  forest-agent webhooks deliver")]
+pub enum WebhooksSubcommand {
+    /// Count the stored webhooks that wait for NimsForest, and those that it has refused
+    #[command(after_help = "Examples:\n  forest-agent webhooks list")]
+    List,
+    /// Send the refused webhooks to NimsForest again, for example after correcting a secret
+    #[command(after_help = "Examples:\n  forest-agent webhooks deliver --source github")]
+    Deliver {
+        /// Only the webhooks for this source of forest.yaml
+        #[arg(long, value_name = "NAME")]
+        source: Option<String>,
+    },
+    /// Delete the refused webhooks
+    #[command(after_help = "Examples:\n  forest-agent webhooks discard --source github")]
+    Discard {
+        /// Only the webhooks for this source of forest.yaml
+        #[arg(long, value_name = "NAME")]
+        source: Option<String>,
+        /// Also delete those that still wait for NimsForest
+        #[arg(long)]
+        waiting: bool,
+    },
 }
 
 /// The subcommands of `forest-agent backup`.

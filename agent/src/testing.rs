@@ -29,6 +29,7 @@ pub mod nimsforest {
         HELD, HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL, create_streams,
         fetch_state, fetch_stream,
     };
+    pub use crate::servers::engine::nimsforest::stream_names::WEBHOOK_STREAM;
     pub use crate::servers::engine::nimsforest::{
         NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,
     };

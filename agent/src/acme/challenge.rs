@@ -16,6 +16,7 @@ use axum::routing::get;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64_URL;
 use forest_basics::secret::Secret;
+use futures::FutureExt as _;
 use rcgen::KeyPair;
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
@@ -43,7 +44,7 @@ pub(super) async fn serve(
 ) -> io::Result<Infallible> {
     let port = ports.open(ApplicationPortKind::Http, address)?;
     let app = router(move || goal::account_key(&observed.borrow()).cloned());
-    port.serve(|connection| health::serve_plain_connection(connection, app.clone(), TIMEOUTS)).await
+    port.serve(|connection| health::serve_plain_connection(connection, app.clone(), TIMEOUTS).map(drop)).await
 }
 
 pub(super) fn router(account_key: impl Fn() -> Option<Secret> + Clone + Send + Sync + 'static) -> Router {

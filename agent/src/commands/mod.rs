@@ -34,6 +34,7 @@ mod suggestions;
 mod uninstall;
 mod upgrade;
 mod verify;
+mod webhooks;
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
@@ -247,6 +248,7 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
         AgentCliSubcommand::Streams => streams::run(settings, common),
         AgentCliSubcommand::Rebalance(args) => rebalance::run(settings, common, args),
         AgentCliSubcommand::Verify(args) => verify::run(settings, common, args),
+        AgentCliSubcommand::Webhooks(command) => webhooks::run(settings, common, command),
         AgentCliSubcommand::Status { wait } => status::run(settings, common, environment, *wait),
     }
 }

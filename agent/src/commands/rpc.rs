@@ -22,7 +22,7 @@ use self::caller::RpcCaller;
 use super::{
     AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
     connect, declarations, forget, install, leave, notify, output, pin, remount, require_readable_state,
-    restart, streams, try_block_on, uninstall, upgrade, verify,
+    restart, streams, try_block_on, uninstall, upgrade, verify, webhooks,
 };
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -114,6 +114,9 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::CheckOptions(request) => reply(request, check_options::perform(&*settings()?, &request.0)),
         Request::Reboot(request) => reply(request, reboot()),
         Request::TestNotifications(request) => reply(request, notify::perform(&*settings()?)),
+        Request::ListWebhooks(request) => reply(request, webhooks::list(&unchecked()?)),
+        Request::DeliverWebhooks(request) => reply(request, webhooks::deliver(&*settings()?, request)),
+        Request::DiscardWebhooks(request) => reply(request, webhooks::discard(&*settings()?, request)),
         Request::Leave(request) => reply(request, leave::perform(&*settings()?, *request)),
         Request::Forget(request) => {
             reply(request, forget::perform(&settings()?, environment, request, false).map(drop))

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::extract::ConnectInfo;
 use axum::http::Request;
+use futures::FutureExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -82,9 +83,13 @@ pub struct AcceptedConnection {
     pub activity: ConnActivity,
 }
 
-/// Serves `app` on one connection to another port, which has no TLS.
-pub async fn serve_plain_connection(connection: AcceptedConnection, app: Router, timeouts: ConnTimeouts) {
-    serve_connection(connection, app, None, timeouts).await;
+/// Serves `app` on one connection to another port, which has no TLS. Returns the HTTP error that has ended it, if any.
+pub async fn serve_plain_connection(
+    connection: AcceptedConnection,
+    app: Router,
+    timeouts: ConnTimeouts,
+) -> Option<hyper::Error> {
+    serve_connection(connection, app, None, timeouts).await
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.
@@ -96,7 +101,8 @@ pub(super) async fn accept(
     evictions: EvictionCounts,
 ) -> Infallible {
     let tls = tls.into();
-    let serve = move |connection| serve_connection(connection, app.clone(), tls.clone(), limits.timeouts);
+    let serve =
+        move |connection| serve_connection(connection, app.clone(), tls.clone(), limits.timeouts).map(drop);
     ConnectionTasks::new(limits.connections, evictions).accept(&listener, serve).await
 }
 
@@ -205,13 +211,13 @@ async fn serve_connection(
     app: Router,
     tls: Option<TlsAcceptorCache>,
     timeouts: ConnTimeouts,
-) {
+) -> Option<hyper::Error> {
     let AcceptedConnection { stream, peer, activity } = connection;
     let mut first_byte = [0];
     // A client that sends nothing gets the idle timeout.
     let peek_result = timeout(timeouts.idle, stream.peek(&mut first_byte)).await;
     if !matches!(peek_result, Ok(Ok(1))) {
-        return;
+        return None;
     }
 
     // The end of a response must not wait for an acknowledgement. A failure only costs that time.
@@ -222,15 +228,21 @@ async fn serve_connection(
         return serve_http(stream, peer, app).await;
     }
 
-    let Some(tls) = tls else { return };
-    match tls.accept(stream).await {
+    match tls?.accept(stream).await {
         Ok(Some(stream)) => serve_http(stream, peer, app).await,
-        Ok(None) => {}
-        Err(err) => tracing::trace!(peer = %peer, %err, "a TLS connection failed on the health port"),
+        Ok(None) => None,
+        Err(err) => {
+            tracing::trace!(peer = %peer, %err, "a TLS connection failed on the health port");
+            None
+        }
     }
 }
 
-async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, peer: SocketAddr, app: Router) {
+async fn serve_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    peer: SocketAddr,
+    app: Router,
+) -> Option<hyper::Error> {
     let app = TowerToHyperService::new(app);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
@@ -239,10 +251,9 @@ async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, peer: SocketAdd
     let mut http = http1::Builder::new();
     // Disable hyper's header timeout, because it includes idle time. The stream wrapper times the two separately.
     http.max_buf_size(MAX_REQUEST_HEAD_BYTES).header_read_timeout(None);
-    let result = http.serve_connection(TokioIo::new(stream), service).await;
-    if let Err(err) = result {
-        tracing::trace!(peer = %peer, %err, "connection to the health port failed");
-    }
+    let err = http.serve_connection(TokioIo::new(stream), service).await.err()?;
+    tracing::trace!(peer = %peer, %err, "connection to the health port failed");
+    Some(err)
 }
 
 #[cfg(test)]

@@ -40,13 +40,14 @@ impl MetricFamilies {
     }
 }
 
-/// Renders all metrics, from `report`, the `node_status` of which it was made, the forest's `problems` and
-/// the `evictions` of this node's ports.
+/// Renders all metrics, from `report`, the `node_status` of which it was made, the forest's `problems`,
+/// the `evictions` of this node's ports and its `webhook_responses` by status.
 pub fn render_metrics(
     report: &HealthReport,
     node_status: &NodeStatus,
     problems: &[Problem],
     evictions: &EvictionCounts,
+    webhook_responses: &BTreeMap<u16, u64>,
 ) -> String {
     let mut metrics = MetricFamilies::default();
     add_agent_metrics(&mut metrics, report);
@@ -59,6 +60,7 @@ pub fn render_metrics(
     add_host_metrics(&mut metrics, report);
     add_problem_metrics(&mut metrics, problems);
     add_eviction_metrics(&mut metrics, evictions);
+    add_webhook_metrics(&mut metrics, webhook_responses);
     let help = "1 if a command that changes the forest is unfinished and no longer runs, otherwise 0";
     let is_interrupted = f64::from(node_status.cluster.has_interrupted_operation);
     metrics.add("operation_interrupted", help, Some(is_interrupted));
@@ -110,6 +112,14 @@ fn add_eviction_metrics(metrics: &mut MetricFamilies, evictions: &EvictionCounts
             let labels = [("port", &*port.to_string()), ("state", state)];
             metrics.add_labelled("connections_evicted_total", help, &labels, count_to_f64(count));
         }
+    }
+}
+
+fn add_webhook_metrics(metrics: &mut MetricFamilies, responses: &BTreeMap<u16, u64>) {
+    let help = "Responses of this node's webhook port, by HTTP status";
+    for (status, count) in responses {
+        let labels = [("status", &*status.to_string())];
+        metrics.add_labelled("webhook_responses_total", help, &labels, count_to_f64(*count));
     }
 }
 

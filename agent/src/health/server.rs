@@ -137,7 +137,8 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
     } else {
         Vec::new()
     };
-    let own = render_metrics(&report, &node_status, &problems, &state.evictions);
+    let webhooks = state.context.observed.borrow().nimsforest.webhooks.response_counts();
+    let own = render_metrics(&report, &node_status, &problems, &state.evictions, &webhooks);
 
     let headers = [(header::CONTENT_TYPE, metrics::CONTENT_TYPE)];
     if trust == HttpCallerTrustLevel::Untrusted {

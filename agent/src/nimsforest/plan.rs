@@ -454,7 +454,7 @@ fn plan_as_holder(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
 /// before one that it writes to gains any.
 fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     let Some(contents) = inputs.contents else { return NimsforestFailoverAction::Idle };
-    let is_nimsforest_stream = |stream: &&StreamStatus| stream.name != LEASE_STREAM;
+    let is_nimsforest_stream = |stream: &&StreamStatus| NIMSFOREST_STREAMS.contains(&stream.name.as_str());
     if contents
         .streams
         .iter()

@@ -156,6 +156,9 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         nimsforest.runs.startup().and_then(|startup| startup.fault.clone()),
         nimsforest::no_failover_fault(inputs),
         nimsforest.webhooks.listen_fault(),
+        nimsforest.webhooks.stored_faults().refused,
+        nimsforest.webhooks.stored_faults().waiting,
+        nimsforest.webhooks.unfit_fault(inputs.now),
     ])
 }
 

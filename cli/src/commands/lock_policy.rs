@@ -6,6 +6,7 @@ use super::Command;
 use super::backup::BackupCommand;
 use super::nested::{AuthCommand, NodeCommand, StreamCommand};
 use super::operator::{ForestOperatorCommand, OperatorCommand};
+use super::webhooks::WebhooksCommand;
 
 use crate::share::operation_lock::LockPolicy;
 use crate::share::operation_lock::LockPolicy::{AtStart, Emergency, Never, OnDemand, TakeOver};
@@ -37,6 +38,10 @@ impl Command {
             Self::Env(args) => unless(args.only_lists() || args.dry_run, "env"),
             Self::Stream(StreamCommand::Verify(args)) => {
                 unless(!args.repair || args.dry_run, "stream verify --repair")
+            }
+            // Two of them at once would deliver a request twice.
+            Self::Webhooks(command) => {
+                unless(!matches!(command, WebhooksCommand::Deliver(_)), "webhooks deliver")
             }
             Self::User(command) => unless(command.is_read_only(), "user"),
             Self::Auth(AuthCommand::Operator(args)) => match &args.command {

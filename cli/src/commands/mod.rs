@@ -42,6 +42,7 @@ mod teardown;
 mod upgrade;
 mod user;
 mod verify;
+mod webhooks;
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -116,6 +117,9 @@ pub enum Command {
     Ssh(ssh::NodeShellArgs),
     /// Send a test notification and a heartbeat to the URLs in the spec
     Notify(notify::TestNotificationsArgs),
+    /// List, deliver or discard webhooks stored during a failover
+    #[command(subcommand)]
+    Webhooks(webhooks::WebhooksCommand),
 
     /// Show the load of a forest, or add nodes
     Grow(grow::GrowForestArgs),
@@ -204,6 +208,9 @@ async fn dispatch(command: Command, cx: &CliCommandContext<'_>) -> CommandResult
         Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Doctor(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Notify(args) => cx.with_forest(&args.forest, Manage, |forest| notify::run(forest, cx)).await,
+        Command::Webhooks(command) => {
+            cx.with_forest(command.forest(), Manage, |forest| command.run(forest, cx)).await
+        }
         Command::Events(args) => {
             cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx.ui)).await
         }

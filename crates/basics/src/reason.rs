@@ -473,6 +473,19 @@ reasons! {
     NimsforestPortTaken = "nimsforest_port_taken",
         "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port (8225 cannot be changed), \
          then run `morpheus node restart FOREST` (on a single node, `sudo forest-agent restart`)";
+    /// A webhook was refused in the last ten minutes, because its body is too large or is not what NimsForest expects.
+    NimsforestWebhookUnfit = "nimsforest_webhook_unfit",
+        "make the sender use JSON and smaller events (see docs/guides/webhooks.md), and send that event again; the warning \
+         ends after ten minutes";
+    /// NimsForest has refused webhooks that were stored during a failover, whose senders got status 202. They are kept
+    /// for a day. Status 401 means that they are forged, or that a secret is wrong.
+    NimsforestWebhooksRefused = "nimsforest_webhooks_refused",
+        "correct the source's secret or path if it is wrong, and run `morpheus webhooks deliver FOREST`; if they are \
+         forged, run `morpheus webhooks discard FOREST`";
+    /// Webhooks that were stored during a failover still wait, although NimsForest has been operational for a minute.
+    NimsforestWebhooksWaiting = "nimsforest_webhooks_waiting",
+        "if their number does not fall, find NimsForest's error with `morpheus logs FOREST`; the agent keeps trying, unless \
+         you run `morpheus webhooks discard FOREST --waiting`";
     /// A write of NimsForest to HUMUS or KV_SOIL got no response. NimsForest does not repeat it, so a task may be missing.
     NimsforestWriteLost = "nimsforest_write_lost",
         "find the event in the engine's log, and send it again if SOIL lacks its result; the warning ends a minute after \

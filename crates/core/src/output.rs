@@ -8,6 +8,7 @@
 mod clients;
 mod commands;
 mod endpoints;
+mod webhooks;
 
 use forest_basics::error::ReportedError;
 use forest_basics::reason::ReceivedReasonCode;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use clients::*;
 pub use commands::*;
 pub use endpoints::*;
+pub use webhooks::*;
 
 /// The output of a command or request that failed without a result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

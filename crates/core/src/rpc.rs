@@ -34,7 +34,8 @@ use crate::health::HealthReport;
 use crate::keys::NodePublicKey;
 use crate::output::{
     CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, PinOutput, PromoteOutput, RejoinOutput,
-    RemountOutput, SelfReportOutput, UninstallOutput,
+    RemountOutput, SelfReportOutput, UninstallOutput, WebhookDeliveryOutput, WebhookDiscardOutput,
+    WebhookListOutput,
 };
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use crate::spec::ForestSpec;
@@ -128,6 +129,9 @@ agent_requests! {
     "prepare_reboot/1": PrepareReboot -> (),
     "reboot/1": Reboot -> (),
     "test_notifications/1": TestNotifications -> Vec<String>,
+    "list_webhooks/1": ListWebhooks -> WebhookListOutput,
+    "deliver_webhooks/1": DeliverWebhooks -> WebhookDeliveryOutput,
+    "discard_webhooks/1": DiscardWebhooks -> WebhookDiscardOutput,
     "promote/1": Promote -> PromoteOutput,
     "leave/1": Leave -> LeaveOutput,
     "forget/1": Forget -> (),

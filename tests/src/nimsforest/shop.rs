@@ -62,20 +62,40 @@ pub fn bodies_that_write_to_the_log() -> [String; 7] {
     SENDERS_LINES.map(|line| json!({"fake_log_line": line}).to_string())
 }
 
-/// The body of a webhook, and the path that it is posted to.
+/// The body of a webhook, the path that it is posted to, and its headers besides the signature.
 #[derive(Debug, Clone)]
 pub struct Webhook {
     pub(super) path: &'static str,
     pub(super) body: String,
+    pub(super) headers: Vec<(&'static str, String)>,
 }
 
 impl Webhook {
+    /// Returns a webhook with any body.
+    #[must_use]
+    pub fn new(path: &'static str, body: &str) -> Self {
+        Self { path, body: body.to_owned(), headers: Vec::new() }
+    }
+
+    /// Returns the same webhook for another path.
+    #[must_use]
+    pub fn with_path(self, path: &'static str) -> Self {
+        Self { path, ..self }
+    }
+
+    /// Adds a header. `x-signature-256` takes the place of the right signature.
+    #[must_use]
+    pub fn with_header(mut self, name: &'static str, value: &str) -> Self {
+        self.headers.push((name, value.to_owned()));
+        self
+    }
+
     /// Returns the payment with this number.
     #[must_use]
     pub fn payment(number: u64) -> Self {
         let body =
             json!({"customer_id": format!("{CUSTOMER_PREFIX}{number}"), "amount": 25, "currency": "eur"});
-        Self { path: "/shop", body: body.to_string() }
+        Self::new("/shop", &body.to_string())
     }
 
     /// Returns a Telegram update. In its `text`, `DELAY=SECONDS` slows the fake's nim down, `SEND_DELAY=SECONDS` slows
@@ -83,7 +103,7 @@ impl Webhook {
     #[must_use]
     pub fn chat(chat_id: u64, text: &str) -> Self {
         let message = json!({"message_id": 1, "chat": {"id": chat_id, "type": "private"}, "text": text});
-        Self { path: "/telegram", body: json!({"update_id": chat_id, "message": message}).to_string() }
+        Self::new("/telegram", &json!({"update_id": chat_id, "message": message}).to_string())
     }
 
     /// Returns the value of the header `X-Signature-256`.

@@ -73,10 +73,18 @@ impl WebhookTransport {
     /// # Errors
     /// Fails unless the response has a success status.
     pub fn post(&self, node: IpAddr, webhook: Webhook) -> anyhow::Result<()> {
+        require_success(self.post_for_status(node, webhook)).map(drop)
+    }
+
+    /// Posts `webhook` like [`Self::post`], and returns the status of the response.
+    ///
+    /// # Errors
+    /// Fails if there is no response.
+    pub fn post_for_status(&self, node: IpAddr, webhook: Webhook) -> anyhow::Result<u16> {
         Runtime::new()?.block_on(self.send(node, webhook))
     }
 
-    async fn send(&self, node: IpAddr, webhook: Webhook) -> anyhow::Result<()> {
+    async fn send(&self, node: IpAddr, webhook: Webhook) -> anyhow::Result<u16> {
         let builder = http::client_builder(ProxyPolicy::Direct, TrustRoots::Empty).timeout(WEBHOOK_TIMEOUT);
         let (builder, scheme, port) = match self {
             Self::Http => (builder, "http", HTTP_PORT),
@@ -91,15 +99,21 @@ impl WebhookTransport {
             Self::Http | Self::Https(_) => format!("{}:{port}", shop::HOSTNAME),
             Self::HttpsByAddress(_) => address.to_string(),
         };
-        let request = client
-            .post(format!("{scheme}://{authority}{}", webhook.path))
-            .header("x-signature-256", webhook.signature())
-            .body(webhook.body);
+        let mut request = client.post(format!("{scheme}://{authority}{}", webhook.path));
+        for (name, value) in &webhook.headers {
+            request = request.header(*name, value.as_bytes());
+        }
 
-        let status = request.send().await?.status();
-        anyhow::ensure!(status.is_success(), "the response has the status {status}");
-        Ok(())
+        // NimsForest reads only the first header of a name.
+        let request = request.header("x-signature-256", webhook.signature()).body(webhook.body);
+        Ok(request.send().await?.status().as_u16())
     }
+}
+
+fn require_success(response: anyhow::Result<u16>) -> anyhow::Result<u16> {
+    let status = response?;
+    anyhow::ensure!((200..300).contains(&status), "the response has the status {status}");
+    Ok(status)
 }
 
 /// A payment whose request has ended.
@@ -111,6 +125,8 @@ struct FinishedWebhook {
     duration: Duration,
     /// The reason why it was not accepted.
     refusal: Option<String>,
+    /// Whether an agent has stored it, because no NimsForest took it.
+    is_stored: bool,
 }
 
 /// The outcome of the webhooks. Each is identified by the number of its payment.
@@ -131,26 +147,50 @@ impl WebhookLoadStats {
             .collect()
     }
 
+    /// Returns those among them that got status 202 from an agent.
+    #[must_use]
+    pub fn stored(&self) -> Vec<u64> {
+        self.webhooks.iter().filter(|webhook| webhook.is_stored).map(|webhook| webhook.number).collect()
+    }
+
+    /// Returns the outcome of the webhooks that were sent after `time`.
+    #[must_use]
+    pub fn sent_after(&self, time: Instant) -> Self {
+        Self { webhooks: self.webhooks.iter().filter(|webhook| webhook.sent_at > time).cloned().collect() }
+    }
+
     /// Returns the number of webhooks that got another status or no response.
     #[must_use]
     pub fn refused_count(&self) -> usize {
         self.webhooks.iter().filter(|webhook| webhook.refusal.is_some()).count()
     }
 
+    /// Describes each of those.
+    #[must_use]
+    pub fn refusals(&self) -> Vec<String> {
+        self.webhooks.iter().filter_map(|webhook| self.describe_refusal(webhook)).collect()
+    }
+
     /// Describes each of those, unless it has waited out the hold while its node could not deliver. An overloaded machine
     /// can cause that, so it is a matter for `BENCH=switchover`.
     #[must_use]
     pub fn avoidable_refusals(&self) -> Vec<String> {
-        let describe = |webhook: &FinishedWebhook| {
-            let is_avoidable = webhook.duration < HOLD_TIMEOUT || self.was_overtaken(webhook);
-            let refusal = webhook.refusal.as_ref().filter(|_| is_avoidable)?;
-            let offset = webhook.sent_at - self.webhooks[0].sent_at;
-            Some(format!(
-                "sent to {} at {offset:.1?}, failed after {:.1?}: {refusal}",
-                webhook.node, webhook.duration
-            ))
-        };
-        self.webhooks.iter().filter_map(describe).collect()
+        let is_avoidable =
+            |webhook: &&FinishedWebhook| webhook.duration < HOLD_TIMEOUT || self.was_overtaken(webhook);
+        self.webhooks
+            .iter()
+            .filter(is_avoidable)
+            .filter_map(|webhook| self.describe_refusal(webhook))
+            .collect()
+    }
+
+    fn describe_refusal(&self, webhook: &FinishedWebhook) -> Option<String> {
+        let refusal = webhook.refusal.as_ref()?;
+        let offset = webhook.sent_at - self.webhooks[0].sent_at;
+        Some(format!(
+            "sent to {} at {offset:.1?}, failed after {:.1?}: {refusal}",
+            webhook.node, webhook.duration
+        ))
     }
 
     /// Returns whether the node of `held` accepted a later webhook during the first half of the hold.
@@ -269,9 +309,11 @@ async fn send_payments(transport: WebhookTransport, per_second: u32, state: watc
         let state = state.clone();
         tokio::spawn(async move {
             let sent_at = Instant::now();
-            let refusal =
-                transport.send(node, Webhook::payment(number)).await.err().map(|err| format!("{err:#}"));
-            let webhook = FinishedWebhook { number, node, sent_at, duration: sent_at.elapsed(), refusal };
+            let response = require_success(transport.send(node, Webhook::payment(number)).await);
+            let is_stored = matches!(response, Ok(202));
+            let refusal = response.err().map(|err| format!("{err:#}"));
+            let webhook =
+                FinishedWebhook { number, node, sent_at, duration: sent_at.elapsed(), refusal, is_stored };
             state.send_modify(|state| state.finished.push(webhook));
         });
     }
@@ -292,6 +334,7 @@ mod tests {
             sent_at: start + Duration::from_secs(number),
             duration: Duration::ZERO,
             refusal: (outcome == '-').then(String::new),
+            is_stored: false,
         });
 
         let stats = WebhookLoadStats { webhooks: each_second.collect() };
@@ -309,6 +352,7 @@ mod tests {
             sent_at: start + Duration::from_secs(sent_after),
             duration,
             refusal,
+            is_stored: false,
         };
         let count_avoidable = |accepted_after| {
             let webhooks = vec![

@@ -288,6 +288,14 @@ fn sample_rpc_requests_and_messages_are_understood() {
 }
 
 #[test]
+fn sample_requests_for_stored_webhooks_are_understood() {
+    let requests = parse_lines::<AnyAgentRequest>("0.2/wire/webhook-rpc-requests.jsonl");
+    assert!(
+        matches!(requests.last(), Some(AnyAgentRequest::DiscardWebhooks(request)) if request.includes_waiting)
+    );
+}
+
+#[test]
 fn sample_messages_of_the_built_in_share_are_understood() {
     let requests = parse_lines::<ShareRequest>("0.1/wire/share-requests.jsonl");
     assert!(matches!(requests.last(), Some(ShareRequest::DocumentAfter(6))));

@@ -13,6 +13,7 @@ use super::ControlOperation;
 use crate::config::AgentSettings;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
+use crate::servers::engine::nimsforest::stream_names::WEBHOOK_STREAM;
 
 /// Interval between queries of the successor's health, which this node's status does not show.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -115,8 +116,8 @@ async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
 /// Returns the first other node that has a current replica of every NimsForest stream.
 fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node: &str) -> Option<String> {
     let has_all_replicas = |node: &String| {
-        stream_state.streams.len() == HOLDER_MANAGED_STREAMS.len()
-            && stream_state.streams.iter().all(|stream| stream.has_current_replica_on(node))
+        let mut needed = HOLDER_MANAGED_STREAMS.into_iter().filter(|name| *name != WEBHOOK_STREAM);
+        needed.all(|name| stream_state.stream(name).is_some_and(|stream| stream.has_current_replica_on(node)))
     };
     let first = stream_state.streams.first()?;
     let nodes = first.leader.iter().chain(first.followers.iter().map(|(node, _)| node));

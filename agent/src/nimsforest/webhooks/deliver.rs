@@ -17,9 +17,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::message::{
-    MAX_BODY_BYTES, OFFER_SUBJECT, REQUEST_SUBJECT_PREFIX, RelayedRequestHead, RelayedResponseHead, decode,
-    decode_headers, encode, encode_headers,
+    MAX_BODY_BYTES, OFFER_SUBJECT, REQUEST_SUBJECT_PREFIX, RelayedHeaders, RelayedRequestHead,
+    RelayedResponseHead, decode, encode,
 };
+use super::unfit_body::explain_failure;
 use crate::node::nimsforest::webhooks::WebhookHandle;
 
 /// Timeout for NimsForest's response. It waits up to five seconds for `RIVER` to store a request.
@@ -101,9 +102,10 @@ impl WebhookDeliverer {
             Err(err) if err.downcast_ref().is_some_and(reqwest::Error::is_connect) => Vec::new(),
             Err(err) => {
                 tracing::debug!(%err, "NimsForest did not respond to a webhook");
-                let head =
-                    RelayedResponseHead { status: StatusCode::BAD_GATEWAY.as_u16(), headers: Vec::new() };
-                encode(&head, b"NimsForest did not respond, but may have accepted the request\n")
+                own_response(
+                    StatusCode::BAD_GATEWAY,
+                    "NimsForest did not respond, but may have accepted the request\n",
+                )
             }
         };
 
@@ -116,18 +118,30 @@ impl WebhookDeliverer {
         let (head, body) = decode::<RelayedRequestHead>(message).context("the request is invalid")?;
         let request =
             self.http.request(head.method.parse::<Method>()?, webhook_url(self.webhooks, &head.target)?);
-        let response = request.headers(decode_headers(&head.headers)).body(body).send().await;
+        let response = request.headers(head.headers.to_header_map()).body(body.clone()).send().await;
         // The path of a webhook can be its only secret.
         let response = response.map_err(reqwest::Error::without_url)?;
 
-        let head = RelayedResponseHead {
-            status: response.status().as_u16(),
-            headers: encode_headers(response.headers()),
-        };
-        let body =
+        let status = response.status();
+        let headers = RelayedHeaders::new(response.headers());
+        let text =
             http::read_body(response, MAX_BODY_BYTES).await.ok().context("the response is incomplete")?;
-        Ok(encode(&head, &body))
+
+        if status == StatusCode::INTERNAL_SERVER_ERROR
+            && let Some((status, cause)) =
+                explain_failure(&body, &text, self.nats.client().server_info().max_payload)
+        {
+            return Ok(own_response(status, cause));
+        }
+        Ok(encode(&RelayedResponseHead { status: status.as_u16(), headers }, &text))
     }
+}
+
+fn own_response(status: StatusCode, text: &str) -> Vec<u8> {
+    encode(
+        &RelayedResponseHead { status: status.as_u16(), headers: RelayedHeaders::default() },
+        text.as_bytes(),
+    )
 }
 
 /// Returns the URL of `target` on NimsForest's webhook port. Any NATS client can send a request, so the target must not

@@ -34,13 +34,58 @@ pub(super) struct RelayedRequestHead {
     pub(super) method: String,
     /// The path and the query.
     pub(super) target: String,
-    pub(super) headers: Vec<(String, String)>,
+    #[serde(flatten)]
+    pub(super) headers: RelayedHeaders,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RelayedResponseHead {
     pub(super) status: u16,
-    pub(super) headers: Vec<(String, String)>,
+    #[serde(flatten)]
+    pub(super) headers: RelayedHeaders,
+}
+
+/// The headers of a request or a response. Their values are bytes, which JSON cannot hold.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct RelayedHeaders {
+    headers: Vec<(String, String)>,
+    /// The positions of the values that are not UTF-8. Each of their characters stands for one byte.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    latin1_headers: Vec<usize>,
+}
+
+impl RelayedHeaders {
+    pub(super) fn new(headers: &HeaderMap) -> Self {
+        let mut relayed = Self::default();
+        for (position, (name, value)) in headers.iter().enumerate() {
+            let text = if let Ok(text) = str::from_utf8(value.as_bytes()) {
+                text.to_owned()
+            } else {
+                relayed.latin1_headers.push(position);
+                value.as_bytes().iter().copied().map(char::from).collect()
+            };
+            relayed.headers.push((name.to_string(), text));
+        }
+        relayed
+    }
+
+    /// Returns the headers without those of the connection.
+    pub(super) fn to_header_map(&self) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (position, (name, text)) in self.headers.iter().enumerate() {
+            let bytes: Vec<u8> = if self.latin1_headers.contains(&position) {
+                text.chars().filter_map(|character| u8::try_from(character).ok()).collect()
+            } else {
+                text.bytes().collect()
+            };
+            if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(&bytes))
+                && !CONNECTION_HEADERS.contains(&name.as_str())
+            {
+                headers.append(name, value);
+            }
+        }
+        headers
+    }
 }
 
 pub(super) fn encode(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
@@ -56,39 +101,44 @@ pub(super) fn decode<T: DeserializeOwned>(message: &Bytes) -> Option<(T, Bytes)>
     Some((serde_json::from_slice(&message[..end]).ok()?, message.slice(end + 1..)))
 }
 
-pub(super) fn encode_headers(headers: &HeaderMap) -> Vec<(String, String)> {
-    let encode = |(name, value): (&HeaderName, &HeaderValue)| {
-        Some((name.to_string(), value.to_str().ok()?.to_owned()))
-    };
-    headers.iter().filter_map(encode).collect()
-}
-
-pub(super) fn decode_headers(headers: &[(String, String)]) -> HeaderMap {
-    let decode = |(name, value): &(String, String)| {
-        Some((name.parse::<HeaderName>().ok()?, value.parse::<HeaderValue>().ok()?))
-    };
-    headers
-        .iter()
-        .filter_map(decode)
-        .filter(|(name, _)| !CONNECTION_HEADERS.contains(&name.as_str()))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     use forest_basics::testing::read_sample;
 
     use super::*;
 
+    fn response_with(headers: &[(&'static str, &[u8])], body: &[u8]) -> Bytes {
+        let parse = |(name, value): &(&'static str, &[u8])| {
+            (HeaderName::from_static(name), HeaderValue::from_bytes(value).unwrap())
+        };
+        let headers = RelayedHeaders::new(&headers.iter().map(parse).collect());
+        encode(&RelayedResponseHead { status: 200, headers }, body).into()
+    }
+
     #[test]
-    fn relayed_message_keeps_its_body_and_drops_the_headers_of_the_connection() {
-        let headers = [("x-signature-256", "ab"), ("transfer-encoding", "chunked")];
-        let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
-        let message = encode(&RelayedResponseHead { status: 200, headers }, b"one\n\xfftwo");
-        let (head, body) = decode::<RelayedResponseHead>(&message.into()).unwrap();
+    fn relayed_message_keeps_all_bytes_and_drops_the_headers_of_the_connection() {
+        let values = ["Größe".as_bytes(), b"Gr\xf6\xdfe", b"plain"];
+        let mut headers = values.map(|value| ("x-title", value)).to_vec();
+        headers.insert(0, ("transfer-encoding", b"chunked"));
+
+        let (head, body) = decode::<RelayedResponseHead>(&response_with(&headers, b"one\n\xfftwo")).unwrap();
+
         assert_eq!(&body[..], b"one\n\xfftwo");
-        let kept = encode_headers(&decode_headers(&head.headers));
-        assert_eq!(kept, [("x-signature-256".to_owned(), "ab".to_owned())]);
+        let kept = head.headers.to_header_map();
+        assert_eq!(kept.values().map(HeaderValue::as_bytes).collect::<Vec<_>>(), values);
+    }
+
+    #[test]
+    fn previous_release_can_read_headers_that_are_not_ascii() {
+        #[derive(Deserialize)]
+        struct PreviousHead {
+            headers: Vec<(String, String)>,
+        }
+        let message = response_with(&[("a", "Größe".as_bytes()), ("b", b"Gr\xf6\xdfe")], b"");
+
+        let (head, _) = decode::<PreviousHead>(&message).unwrap();
+
+        assert_eq!(head.headers, [("a".into(), "Größe".into()), ("b".into(), "Größe".into())]);
     }
 
     #[test]
@@ -96,6 +146,7 @@ mod tests {
         let message = Bytes::from(read_sample("0.1/wire/relayed-webhook.txt"));
         let (head, body) = decode::<RelayedRequestHead>(&message).unwrap();
         assert_eq!(head.target, "/shop");
+        assert_eq!(head.headers.to_header_map()["content-type"], "text/plain");
         assert_eq!(&body[..], b"order\n");
     }
 }

@@ -3,45 +3,64 @@
 //!
 //! ```text
 //!   sender ──► any node's agent ──► NATS request ──► the active node's agent ──► NimsForest's loopback port
-//!              `forward`            `message`        `deliver`
+//!              `forward`            `relay`          `deliver`
+//!                  │                   ▲
+//!                  ▼                   │
+//!              `intake` ─► `store` ─► `backlog` on the active node, or `operator`
 //! ```
 //!
 //! The request travels over the cluster's routes, so it needs no further port and no knowledge of which node is active. It
-//! waits in memory while no NimsForest is operational. Nothing is stored, the sender gets a success status only from
-//! NimsForest itself, and a request that may have reached NimsForest is never sent again.
+//! waits in memory while no NimsForest is operational. After a few seconds it is stored instead, and takes the same path
+//! later. A request that may have reached NimsForest is neither sent again nor stored, and one that may have been stored
+//! is sent only from there.
 //!
 //! The service has its own thread, so that no sender can delay the renewal of the leader lease.
 
+mod backlog;
 mod budget;
 mod deliver;
 mod forward;
+mod intake;
 mod message;
+pub(crate) mod operator;
+mod relay;
+mod sources;
+mod store;
+mod unfit_body;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
+use axum::http::StatusCode;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::spec::NIMSFOREST_WEBHOOK_VARIABLE;
 use forest_host::own_thread::run_on_own_thread;
+use forest_host::supervisor::ChildCommand;
 use tokio::sync::watch;
 
+use self::backlog::WebhookBacklog;
+use self::intake::WebhookIntake;
+use self::relay::WebhookRelay;
+use self::sources::WebhookSources;
 use super::watchdog::wait_for;
 use crate::application_ports::{ApplicationPort, ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
-use crate::health::{self, ConnTimeouts};
+use crate::health::{self, AcceptedConnection, ConnTimeouts};
 use crate::node::nimsforest::startup::parse_go_listen_address;
-use crate::node::nimsforest::webhooks::WebhookHandle;
+use crate::node::nimsforest::webhooks::{StoredWebhookFaults, WebhookHandle};
 use crate::node::{NodeStatus, ObservedNodeState};
-use crate::servers::engine::nimsforest::watched_subjects::DEFAULT_CONFIG_PATHS;
+use crate::servers::engine::nimsforest::watched_subjects::{DEFAULT_CONFIG_PATHS, read_forest_yaml};
 use crate::servers::engine::{EngineProperties, launch_options};
+use crate::tls_proxy;
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8081";
 const TIMEOUTS: ConnTimeouts =
-    ConnTimeouts { request: forward::REQUEST_TIMEOUT, idle: Duration::from_secs(30) };
+    ConnTimeouts { request: forward::REQUEST_TIMEOUT, idle: tls_proxy::IDLE_TIMEOUT };
 
 /// The service that accepts this node's webhooks, and delivers those of all nodes while NimsForest runs here.
 #[derive(Clone)]
@@ -70,8 +89,10 @@ impl WebhookService {
             let service = self.clone();
             async move {
                 let handle = service.observed.borrow().nimsforest.webhooks.clone();
+                let (sources_tx, sources) = watch::channel(WebhookSources::default());
                 tokio::select! {
-                    never = service.accept_webhooks(&handle) => match never {},
+                    never = service.follow_sources(&sources_tx) => match never {},
+                    never = service.accept_webhooks(&handle, sources) => match never {},
                     () = service.deliver_webhooks(&handle) => {}
                 }
             }
@@ -85,9 +106,14 @@ impl WebhookService {
         loop {
             let target = self.delivery_target();
             let deliver = async {
-                match target {
-                    Some(target) => deliver::deliver(target.server, target.webhooks, handle).await,
-                    None => std::future::pending().await,
+                let Some(DeliveryTarget { server, webhooks }) = target else {
+                    return std::future::pending().await;
+                };
+                let node = self.settings.node.as_str();
+                let backlog = WebhookBacklog { node, server, observed: &self.observed, handle };
+                tokio::select! {
+                    never = deliver::deliver(server, webhooks, handle) => never,
+                    never = backlog.run() => never,
                 }
             };
             let target_changed = async {
@@ -101,6 +127,7 @@ impl WebhookService {
                 never = deliver => match never {},
                 result = target_changed => if result.is_err() { return },
             }
+            handle.set_stored_faults(StoredWebhookFaults::default());
         }
     }
 
@@ -115,10 +142,62 @@ impl WebhookService {
         Some(DeliveryTarget { server: client.address, webhooks })
     }
 
+    fn settings_poller(&self) -> Poller {
+        Poller::without_timeout(self.settings.poll_interval.max(Duration::from_secs(1)))
+    }
+
+    /// Keeps `sources` equal to those in the `forest.yaml` with which NimsForest would start on this node.
+    async fn follow_sources(&self, sources: &watch::Sender<WebhookSources>) -> Infallible {
+        let poller = self.settings_poller();
+        let mut known_text = Some(String::new());
+        loop {
+            let text = self.forest_yaml().await;
+            if text != known_text {
+                let parsed = text.as_deref().and_then(WebhookSources::parse);
+                if parsed.is_none() {
+                    tracing::warn!(
+                        "failed to read the sources in forest.yaml, so this node stores no webhooks"
+                    );
+                }
+                sources.send_replace(parsed.unwrap_or_default());
+                known_text = text;
+            }
+            poller.pause().await;
+        }
+    }
+
+    /// Returns the text of that file, which is empty if there is none. Only the active node installs the signed files.
+    async fn forest_yaml(&self) -> Option<String> {
+        let share = self.observed.borrow().share.clone();
+        let files = share.engine_files();
+        if let Some(path) = files.forest_yaml() {
+            return files.get(path).map(str::to_owned);
+        }
+
+        let settings = Arc::clone(&self.settings);
+        let read = move || {
+            let command = ChildCommand::new(&settings.engine.binary).cwd(&settings.engine.data_dir);
+            let secrets = share.trusted.as_ref().map(|last_read| &last_read.env);
+            match launch_options::apply_launch_options(command, &settings, secrets, &files) {
+                Ok(command) => read_forest_yaml(&command).ok(),
+                // The engine step reports variables that cannot be resolved.
+                Err(_) => Some(String::new()),
+            }
+        };
+        tokio::task::spawn_blocking(read).await.ok()?
+    }
+
     /// Listens on the webhook address, and follows changes of the variable that sets it.
-    async fn accept_webhooks(&self, handle: &WebhookHandle) -> Infallible {
-        let poller = Poller::without_timeout(self.settings.poll_interval.max(Duration::from_secs(1)));
-        let app = forward::router(self.settings.listen.client, handle.clone(), self.ports.clone());
+    async fn accept_webhooks(
+        &self,
+        handle: &WebhookHandle,
+        sources: watch::Receiver<WebhookSources>,
+    ) -> Infallible {
+        let poller = self.settings_poller();
+        let relay = WebhookRelay::new(self.settings.listen.client, handle.clone());
+        let intake = WebhookIntake::new(Arc::clone(&self.settings), self.observed.clone());
+        let app = forward::router(relay, intake, sources, handle.clone(), self.ports.clone());
+        handle.start_counting_responses();
 
         // The firewall may be all that limits the senders.
         let mut observed = self.observed.clone();
@@ -133,7 +212,7 @@ impl WebhookService {
                 continue;
             };
 
-            let serve = |connection| health::serve_plain_connection(connection, app.clone(), TIMEOUTS);
+            let serve = |connection| serve_connection(connection, app.clone(), handle.clone());
             let address_changed =
                 async { while poller.pause().await && self.configured_address().await == address {} };
             tokio::select! {
@@ -199,5 +278,13 @@ impl WebhookService {
             Some(variable(NIMSFOREST_WEBHOOK_VARIABLE).unwrap_or(DEFAULT_ADDRESS).to_owned())
         };
         tokio::task::spawn_blocking(resolve).await.ok()?
+    }
+}
+
+/// Serves one connection. The HTTP server itself refuses a request whose head is too large, and then ends the connection.
+async fn serve_connection(connection: AcceptedConnection, app: Router, handle: WebhookHandle) {
+    let failure = health::serve_plain_connection(connection, app, TIMEOUTS).await;
+    if failure.is_some_and(|err| err.is_parse_too_large()) {
+        handle.record_response(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, None);
     }
 }

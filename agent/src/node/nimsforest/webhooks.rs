@@ -1,14 +1,41 @@
 //! The state that the webhook service shares with the rest of the agent: the gate at which a planned stop holds requests,
-//! and the reason why the port is not open.
+//! and what the service has to report.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
+use axum::http::StatusCode;
 use forest_basics::fault::Fault;
+use forest_basics::reason::Reason;
+use forest_host::log_repeats::RepeatedLogFilter;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// Maximum wait for the running requests. NimsForest gives up on storing one after the same time.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a request is reported whose body NimsForest can never accept.
+const UNFIT_WARNING_DURATION: Duration = Duration::from_mins(10);
+/// The statuses whose counters start at zero. Prometheus sees no increase of one that first appears with a higher value.
+const EXPECTED_STATUSES: [u16; 11] = [200, 202, 400, 401, 408, 413, 431, 500, 502, 503, 504];
+
+/// The warnings about the stored requests, which only the active node has.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StoredWebhookFaults {
+    /// Names the requests that need a command.
+    pub refused: Option<Fault>,
+    /// Names those that have waited unusually long for an operational NimsForest.
+    pub waiting: Option<Fault>,
+}
+
+/// The responses that senders have got from this node.
+#[derive(Debug, Default)]
+struct ResponseHistory {
+    counts_by_status: BTreeMap<u16, u64>,
+    /// The last request for a source that was refused because of its body, and the time of that.
+    last_unfit: Option<(Instant, Fault)>,
+    /// Keeps senders from flooding the log.
+    logged_refusals: RepeatedLogFilter,
+}
 
 #[derive(Debug, Default)]
 struct GateState {
@@ -21,6 +48,8 @@ struct GateState {
 pub struct WebhookHandle {
     gate: watch::Sender<GateState>,
     listen_fault: watch::Sender<Option<Fault>>,
+    stored_faults: watch::Sender<StoredWebhookFaults>,
+    responses: watch::Sender<ResponseHistory>,
 }
 
 impl WebhookHandle {
@@ -61,6 +90,61 @@ impl WebhookHandle {
     pub fn set_listen_fault(&self, fault: Option<Fault>) {
         self.listen_fault.send_replace(fault);
     }
+
+    pub fn stored_faults(&self) -> StoredWebhookFaults {
+        self.stored_faults.borrow().clone()
+    }
+
+    pub fn set_stored_faults(&self, faults: StoredWebhookFaults) {
+        self.stored_faults.send_replace(faults);
+    }
+
+    /// Makes [`Self::response_counts`] list the usual statuses before they occur.
+    pub fn start_counting_responses(&self) {
+        self.responses.send_modify(|history| {
+            history.counts_by_status = EXPECTED_STATUSES.map(|status| (status, 0)).into();
+        });
+    }
+
+    /// Counts the response to a request for `source`, or for none that `forest.yaml` has, and reports a refusal. It names
+    /// no path, because that can be a secret.
+    pub fn record_response(&self, status: StatusCode, source: Option<&str>) {
+        let now = Instant::now();
+        self.responses.send_modify(|history| {
+            *history.counts_by_status.entry(status.as_u16()).or_default() += 1;
+            if status.is_success() {
+                return;
+            }
+
+            let message = match source {
+                Some(source) => format!("a webhook for {source} was refused with status {status}"),
+                None => format!("a request to the webhook port was refused with status {status}"),
+            };
+            // Anyone who scans the port causes the latter.
+            if history.logged_refusals.admits(&message, now) {
+                if source.is_some() { tracing::warn!("{message}") } else { tracing::info!("{message}") }
+            }
+            if source.is_some() && matches!(status, StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE) {
+                let fault = Fault::new(Reason::NimsforestWebhookUnfit, message);
+                history.last_unfit =
+                    Some((now, fault.with_public_message("a webhook was refused because of its body")));
+            }
+        });
+    }
+
+    /// Returns the number of responses since the agent started, by status.
+    pub fn response_counts(&self) -> BTreeMap<u16, u64> {
+        self.responses.borrow().counts_by_status.clone()
+    }
+
+    /// Returns the warning about a recent request that no retry would get accepted.
+    pub fn unfit_fault(&self, now: Instant) -> Option<Fault> {
+        let (refused_at, fault) = self.responses.borrow().last_unfit.clone()?;
+        if now.saturating_duration_since(refused_at) >= UNFIT_WARNING_DURATION {
+            return None;
+        }
+        Some(fault)
+    }
 }
 
 /// A request that may be on its way to NimsForest, or whose response is on its way back.
@@ -89,6 +173,21 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+
+    #[test]
+    fn every_response_is_counted_and_only_an_unfit_body_for_a_source_is_a_warning_for_a_while() {
+        let handle = WebhookHandle::default();
+        let now = std::time::Instant::now;
+        handle.record_response(StatusCode::PAYLOAD_TOO_LARGE, None);
+        handle.record_response(StatusCode::UNAUTHORIZED, Some("shop"));
+        assert_eq!(handle.unfit_fault(now()), None);
+
+        handle.record_response(StatusCode::PAYLOAD_TOO_LARGE, Some("shop"));
+
+        assert_eq!(handle.response_counts(), [(401, 1), (413, 2)].into());
+        assert!(handle.unfit_fault(now()).unwrap().message.contains("shop"));
+        assert_eq!(handle.unfit_fault(now() + UNFIT_WARNING_DURATION), None);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn hold_admits_no_new_request_and_waits_for_the_running_one() {

@@ -67,6 +67,10 @@ impl Reason {
                 | Self::PeersIgnored
                 | Self::NimsforestNoKey
                 | Self::NimsforestUntestedVersion
+                // Any sender can cause these, and their cure may take a command.
+                | Self::NimsforestWebhookUnfit
+                | Self::NimsforestWebhooksRefused
+                | Self::NimsforestWebhooksWaiting
                 // Only a log line shows these, and a client or a sender can cause one.
                 | Self::StoreErrorLogged
                 | Self::NimsforestScriptError

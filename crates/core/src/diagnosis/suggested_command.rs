@@ -164,6 +164,9 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["stream", command @ ("verify" | "rebalance"), _, ref options @ ..] => {
             (agent(command, options), "a node")
         }
+        ["webhooks", command, _, ref options @ ..] => {
+            (agent(&format!("webhooks {command}"), options), "a node")
+        }
         ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
         _ => return None,
     };

@@ -17,6 +17,8 @@ use forest_basics::secret::Secret;
 use sha2::{Digest as _, Sha512};
 use zeroize::Zeroizing;
 
+use super::NodePublicKey;
+
 const RECIPIENT_PREFIX: Hrp = Hrp::parse_unchecked("age");
 const IDENTITY_PREFIX: Hrp = Hrp::parse_unchecked("age-secret-key-");
 
@@ -42,18 +44,33 @@ pub(crate) fn identity_of(seed: &[u8; 32]) -> Option<Secret> {
 /// Returns an age file in base64 that each of the Ed25519 `public_keys` and of the `age_keys` can read, or `None` if one
 /// is unusable.
 pub(crate) fn seal(text: &Secret, public_keys: &[[u8; 32]], age_keys: &[String]) -> Option<String> {
+    seal_bytes(text.expose().as_bytes(), public_keys, age_keys).map(|file| BASE64_STANDARD.encode(file))
+}
+
+/// Returns a binary age file that each of `nodes` can read, or `None` if there is none or a key is unusable.
+pub fn seal_to_nodes<'a>(bytes: &[u8], nodes: impl Iterator<Item = &'a NodePublicKey>) -> Option<Vec<u8>> {
+    let public_keys: Vec<_> = nodes.map(NodePublicKey::identity_bytes).collect();
+    seal_bytes(bytes, &public_keys, &[])
+}
+
+fn seal_bytes(bytes: &[u8], public_keys: &[[u8; 32]], age_keys: &[String]) -> Option<Vec<u8>> {
     let converted = public_keys.iter().copied().map(recipient_of);
     let recipients: Vec<_> =
         converted.chain(age_keys.iter().map(|key| key.parse().ok())).collect::<Option<_>>()?;
     let recipients = recipients.iter().map(|recipient| recipient as &dyn age::Recipient);
     let mut writer = age::Encryptor::with_recipients(recipients).ok()?.wrap_output(Vec::new()).ok()?;
-    writer.write_all(text.expose().as_bytes()).ok()?;
-    Some(BASE64_STANDARD.encode(writer.finish().ok()?))
+    writer.write_all(bytes).ok()?;
+    writer.finish().ok()
 }
 
 /// Reverses [`seal`]. Returns `None` if the file is damaged or sealed to other keys.
 pub(crate) fn unseal(sealed: &str, key: &dyn UnsealingKey) -> Option<Secret> {
-    let identity: x25519::Identity = key.age_identity()?.expose().parse().ok()?;
-    let text = age::decrypt(&identity, &BASE64_STANDARD.decode(sealed).ok()?).ok()?;
+    let text = unseal_bytes(&BASE64_STANDARD.decode(sealed).ok()?, key)?;
     String::from_utf8(text).ok().map(Secret::from)
+}
+
+/// Reverses [`seal_to_nodes`]. Returns `None` if the file is damaged or sealed to other keys.
+pub fn unseal_bytes(file: &[u8], key: &dyn UnsealingKey) -> Option<Vec<u8>> {
+    let identity: x25519::Identity = key.age_identity()?.expose().parse().ok()?;
+    age::decrypt(&identity, file).ok()
 }

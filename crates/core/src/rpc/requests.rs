@@ -47,6 +47,26 @@ pub struct Reboot;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct TestNotifications;
 
+/// Counts the webhooks that were stored while no NimsForest was operational, and that it has not accepted since.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ListWebhooks;
+
+/// Sends the stored webhooks that NimsForest has refused to it again.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DeliverWebhooks {
+    /// The name of a source in forest.yaml, or `None` for all.
+    pub source: Option<String>,
+}
+
+/// Deletes the stored webhooks that NimsForest has refused.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DiscardWebhooks {
+    /// The name of a source in forest.yaml, or `None` for all.
+    pub source: Option<String>,
+    /// Whether those that still wait for NimsForest are deleted too.
+    pub includes_waiting: bool,
+}
+
 /// Switches to other binaries. Only another server causes a restart. Repeating it skips what is already done.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Upgrade {

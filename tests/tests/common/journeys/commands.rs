@@ -401,29 +401,8 @@ pub(super) fn promote_a_standby_node(journey: &mut Journey) {
     assert_eq!(refused["error"]["reason"], "node_unknown", "{refused}");
 }
 
-pub(super) fn fail_over_and_replace_the_active_node(journey: &mut Journey) {
-    let forest = &mut journey.forest;
-    // The probe's single replica must survive.
-    let keeper = forest.leader_of(SINGLE_STREAM);
-    let mut survivors = forest.nodes();
-    let active = survivors.remove(survivors.iter().rposition(|node| *node != keeper).unwrap());
-    forest.run_ok(&format!("node promote grove {} --timeout 5m", active.id));
-
-    forest.kill(&active);
-
-    wait_until("a survivor runs NimsForest", || {
-        let mut reports = survivors.iter().map(|node| forest.health(node));
-        reports.find(|health| {
-            health["role"] == "active" && health["checks"]["engine:process"][0]["status"] == "pass"
-        })
-    });
-    journey.assert_applications_work_on(&survivors);
-    journey.forest.run("doctor grove").assert_exit_code(4);
-    replace(&journey.forest, &active);
-}
-
 #[track_caller]
-fn replace(forest: &JourneyForest, node: &JourneyNode) {
+pub(super) fn replace(forest: &JourneyForest, node: &JourneyNode) {
     forest.run_ok(&format!("node replace grove {} {} --timeout 5m", node.id, forest.take_machine_flags(1)));
     let nodes = forest.nodes();
     assert!(nodes.len() == 3 && !nodes.contains(node), "{nodes:?}");

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Range;
+use std::time::Instant;
 
 use forest_tests::application_probe::SINGLE_STREAM;
 use forest_tests::certificate::{CERTIFICATE_FILE, ExternalCa};
@@ -12,15 +13,18 @@ use forest_tests::cloud::cli_host::run_command;
 use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::nimsforest::shop::{self, Webhook};
 use forest_tests::nimsforest::{
-    self, HumusTaskCounter, NimsforestEventLog, WebhookLoadSender, WebhookTransport, tls_config_trusting,
+    self, HumusTaskCounter, NimsforestEventLog, WebhookLoadSender, WebhookLoadStats, WebhookTransport,
+    tls_config_trusting,
 };
 use forest_tests::wait::{wait_for_value, wait_until};
+use serde_json::json;
 
 use super::agreement::Journey;
-use super::commands::fail_over_and_replace_the_active_node;
+use super::commands::replace;
 use super::deploy::{changes, wait_until_in_soil};
 use super::external::node_with_role;
 use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
+use crate::common::schema::assert_matches_schema;
 
 pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Journey) {
     let forest = &journey.forest;
@@ -31,8 +35,64 @@ pub(super) fn webhooks_become_tasks_before_and_after_a_failover(journey: &mut Jo
 
     switchover_drops_no_chat_and_refuses_no_webhook(forest, &shop);
 
-    fail_over_and_replace_the_active_node(journey);
+    fail_over_under_webhooks_and_replace_the_active_node(journey, &shop);
+    forged_webhook_is_reported_until_it_is_discarded(&journey.forest);
     pay_by_name_and_by_address(&journey.forest, &shop);
+}
+
+/// Leaves one forged webhook stored.
+fn fail_over_under_webhooks_and_replace_the_active_node(journey: &mut Journey, shop: &DeployedShop) {
+    let forest = &mut journey.forest;
+    // The probe's single replica must survive.
+    let keeper = forest.leader_of(SINGLE_STREAM);
+    let mut survivors = forest.nodes();
+    let active = survivors.remove(survivors.iter().rposition(|node| *node != keeper).unwrap());
+    forest.run_ok(&format!("node promote grove {} --timeout 5m", active.id));
+    let sender = shop.start_payments(forest, 10);
+    sender.set_nodes(survivors.iter().map(|node| node.ip).collect());
+
+    forest.kill(&active);
+    let died_at = Instant::now();
+    shop.post(forest, &survivors[0], Webhook::payment(0).with_header("x-signature-256", "sha256=00"))
+        .unwrap();
+
+    wait_until("a survivor runs NimsForest", || {
+        let mut reports = survivors.iter().map(|node| forest.health(node));
+        reports.find(|health| health["role"] == "active" && health["nimsforest_start"].is_object())
+    });
+    sender.wait_for_more();
+    let stats = sender.stop().sent_after(died_at);
+    assert!(!stats.stored().is_empty());
+    assert_each_was_accepted_and_has_run_once(forest, &stats);
+
+    journey.assert_applications_work_on(&survivors);
+    journey.forest.run("doctor grove").assert_exit_code(4);
+    replace(&journey.forest, &active);
+}
+
+fn forged_webhook_is_reported_until_it_is_discarded(forest: &JourneyForest) {
+    let find_problem = || {
+        let doctor = forest.run("doctor grove").json();
+        let mut findings = doctor["findings"].as_array()?.iter();
+        findings.find(|finding| finding["reason"] == "nimsforest_webhooks_refused").map(ToString::to_string)
+    };
+    let problem = wait_until("doctor reports the refused webhook", find_problem);
+    let [deliver, discard] = ["webhooks deliver grove", "webhooks discard grove"];
+    assert!(
+        [deliver, discard].iter().all(|line| problem.contains(&format!("`morpheus {line}`"))),
+        "{problem}"
+    );
+
+    let list = forest.run_ok("webhooks list grove");
+    assert_matches_schema("webhooks-list", &list);
+    assert_eq!(
+        list["stored"],
+        json!([{"source": "shop", "state": {"kind": "refused", "status": 401}, "count": 1}])
+    );
+    assert_eq!(forest.run(deliver).assert_exit_code(1).json()["refused"], 1);
+    assert_eq!(forest.run_ok(discard)["discarded"], 1);
+
+    wait_for_value("doctor no longer reports it", find_problem, Option::is_none);
 }
 
 /// Asserts that DNS lists exactly the nodes, and that each has a certificate from Pebble for the name and its address.
@@ -185,11 +245,16 @@ pub(super) fn assert_one_reply_each(forest: &JourneyForest, chats: Range<u64>) {
 #[track_caller]
 pub(super) fn assert_every_webhook_runs_once(forest: &JourneyForest, sender: WebhookLoadSender) {
     sender.wait_for_more();
-    let stats = sender.stop();
+    assert_each_was_accepted_and_has_run_once(forest, &sender.stop());
+}
+
+#[track_caller]
+fn assert_each_was_accepted_and_has_run_once(forest: &JourneyForest, stats: &WebhookLoadStats) {
     let accepted = stats.accepted();
     println!(
-        "{} webhooks were accepted, and the slowest took {:.1?}",
+        "{} webhooks were accepted, {} of them stored, and the slowest took {:.1?}",
         accepted.len(),
+        stats.stored().len(),
         stats.slowest_request()
     );
 

@@ -17,3 +17,4 @@ mod routes;
 mod servers;
 mod silent_host;
 mod store_sync;
+mod webhooks;

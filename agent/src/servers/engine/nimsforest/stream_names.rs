@@ -4,12 +4,15 @@ pub use forest_core::streams::{DECOMPOSER, HELD, HUMUS, RIVER, SOIL};
 
 /// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
+/// Name of the stream of the webhooks that arrived while no NimsForest was operational. NimsForest does not need it, and
+/// it exists only once the forest has had three nodes.
+pub const WEBHOOK_STREAM: &str = "FOREST_WEBHOOKS";
 /// The streams whose replicas only the holder of NimsForest's leader lease may move.
-pub const HOLDER_MANAGED_STREAMS: [&str; 5] = [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD];
+pub const HOLDER_MANAGED_STREAMS: [&str; 6] = [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD, WEBHOOK_STREAM];
 
 /// The subjects of the leader lease, the relayed webhooks and the agent's part of [`HELD`], followed by the JetStream API
-/// requests that name [`LEASE_STREAM`].
-pub const INTERNAL_SUBJECTS: [&str; 8] = [
+/// requests that name [`LEASE_STREAM`] or [`WEBHOOK_STREAM`].
+pub const INTERNAL_SUBJECTS: [&str; 12] = [
     "FOREST_AGENTS.>",
     "_FOREST_AGENT.>",
     "_HELD.>",
@@ -18,6 +21,10 @@ pub const INTERNAL_SUBJECTS: [&str; 8] = [
     "$JS.API.*.*.FOREST_AGENTS.>",
     "$JS.API.*.*.*.FOREST_AGENTS",
     "$JS.API.*.*.*.FOREST_AGENTS.>",
+    "$JS.API.*.*.FOREST_WEBHOOKS",
+    "$JS.API.*.*.FOREST_WEBHOOKS.>",
+    "$JS.API.*.*.*.FOREST_WEBHOOKS",
+    "$JS.API.*.*.*.FOREST_WEBHOOKS.>",
 ];
 
 /// The subjects of [`RIVER`].

@@ -37,13 +37,21 @@ struct ForestYamlTree {
 /// Every subject counts as watched if the configuration file cannot be read or parsed. NimsForest may still be able to
 /// use it, because it has another YAML parser and follows symbolic links in its working directory.
 pub fn watched_subjects(command: &ChildCommand) -> Vec<String> {
-    let mut configs = config_paths(command).map(|path| if_exists(read_config(&command.cwd, path)));
-    let text = configs.find_map(Result::transpose).transpose().map(Option::unwrap_or_default);
-    let Some(configured) = text.ok().and_then(|text| configured_subjects(&text)) else {
+    let Some(configured) = read_forest_yaml(command).ok().and_then(|text| configured_subjects(&text)) else {
         return vec![RIVER_SUBJECTS.to_owned()];
     };
     let built_in = BUILT_IN_SUBJECTS.map(str::to_owned);
     built_in.into_iter().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Returns the text of the configuration file that NimsForest uses when it is started with `command`. It is empty if
+/// there is none. This call blocks.
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub fn read_forest_yaml(command: &ChildCommand) -> io::Result<String> {
+    let mut configs = config_paths(command).map(|path| if_exists(read_config(&command.cwd, path)));
+    configs.find_map(Result::transpose).transpose().map(Option::unwrap_or_default)
 }
 
 /// Returns the paths of which NimsForest uses the first that exists.

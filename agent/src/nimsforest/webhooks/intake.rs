@@ -1,0 +1,112 @@
+//! Stores a request that no NimsForest has taken, on the node that has accepted it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use forest_basics::wait::Poller;
+use forest_core::streams::MIN_NODES_FOR_FAILOVER;
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::error::NatsRequestErrorCause;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout_at};
+
+use super::relay::connect;
+use super::store::{StoredWebhookSubject, WebhookStore};
+use crate::config::AgentSettings;
+use crate::node::ObservedNodeState;
+
+/// Maximum time until a request is sent to the stream. After that, NimsForest gets another chance to take it.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The result of an attempt to store a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoreOutcome {
+    /// A majority of the replicas has it.
+    Stored,
+    /// It was not stored, because its source has no room.
+    QuotaReached,
+    /// It was not stored, but a later attempt may succeed.
+    Unavailable,
+    /// It may have been stored, so it must not reach NimsForest in another way.
+    Unconfirmed,
+}
+
+/// This node's way into the stream.
+pub(super) struct WebhookIntake {
+    settings: Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedNodeState>,
+    /// Locked from the check of the quota until the request is stored, so a node exceeds it by at most one request.
+    client: Mutex<CachedNatsClient>,
+}
+
+impl WebhookIntake {
+    pub(super) fn new(settings: Arc<AgentSettings>, observed: watch::Receiver<ObservedNodeState>) -> Self {
+        Self { settings, observed, client: Mutex::default() }
+    }
+
+    /// Returns whether the forest is large enough to keep a request through the death of a node.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.observed.borrow().share.peers().node_ids().len() >= MIN_NODES_FOR_FAILOVER
+    }
+
+    /// Tries to store `message` for `source`, and returns by `deadline`.
+    pub(super) async fn store(&self, source: &str, message: &Bytes, deadline: Instant) -> StoreOutcome {
+        let subject = StoredWebhookSubject::waiting(source, message.len());
+        let prepare = async {
+            let mut client = self.client.lock().await;
+            let has_room = self.connect(&mut client).await?.has_room_for(&subject).await.ok()?;
+            Some((client, has_room))
+        };
+        let prepared = timeout_at(deadline.min(Instant::now() + PREPARATION_TIMEOUT), prepare).await;
+        let Ok(Some((mut client, has_room))) = prepared else { return StoreOutcome::Unavailable };
+        if !has_room {
+            return StoreOutcome::QuotaReached;
+        }
+        let Some(sealed) = self.seal(message) else { return StoreOutcome::Unavailable };
+
+        let publish = self.publish(&mut client, &subject, sealed);
+        timeout_at(deadline, publish).await.unwrap_or(StoreOutcome::Unconfirmed)
+    }
+
+    /// Repeats the request under one id until it is stored, unless the first attempt has certainly failed.
+    async fn publish(
+        &self,
+        client: &mut CachedNatsClient,
+        subject: &StoredWebhookSubject,
+        sealed: Bytes,
+    ) -> StoreOutcome {
+        let id = format!("{:032x}", rand::random::<u128>());
+        let Some(store) = self.connect(client).await else { return StoreOutcome::Unavailable };
+        match store.add(subject, &id, sealed.clone()).await {
+            Ok(()) => return StoreOutcome::Stored,
+            Err(err) if err.cause == NatsRequestErrorCause::NoResponders => return StoreOutcome::Unavailable,
+            Err(err) => tracing::debug!(%err, "failed to store a webhook; retrying"),
+        }
+
+        let poller = Poller::without_timeout(RETRY_INTERVAL);
+        loop {
+            poller.pause().await;
+            if let Some(store) = self.connect(client).await
+                && store.add(subject, &id, sealed.clone()).await.is_ok()
+            {
+                return StoreOutcome::Stored;
+            }
+        }
+    }
+
+    /// Connects to the engine's own port, because the client port is closed while NimsForest starts on this node.
+    async fn connect(&self, client: &mut CachedNatsClient) -> Option<WebhookStore> {
+        let server = {
+            let observed = self.observed.borrow();
+            observed.nimsforest.client_address(&self.settings, &observed.engine)?
+        };
+        connect(client, server).await.map(WebhookStore::new)
+    }
+
+    fn seal(&self, message: &[u8]) -> Option<Bytes> {
+        let document = Arc::clone(&self.observed.borrow().share.admitted()?.document);
+        forest_core::keys::seal::seal_to_nodes(message, document.content().admitted_keys()).map(Bytes::from)
+    }
+}

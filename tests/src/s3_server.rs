@@ -21,6 +21,11 @@ use crate::wait::wait_until;
 
 /// The place of the backups, in the bucket that exists.
 pub const BACKUP_URL: &str = "s3://backups/forests";
+/// A place in the bucket of [`S3Server::add_locked_bucket`].
+pub const LOCKED_URL: &str = "s3://locked/forests";
+/// Amazon's response to an upload without a checksum into a bucket with a default retention.
+const MISSING_CHECKSUM_RESPONSE: &str =
+    "HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n<Error><Code>InvalidRequest</Code></Error>";
 /// The id and the secret of the access key that may do everything.
 pub const ROOT_KEY: [&str; 2] = ["root-key-id", "root-secret-canary"];
 
@@ -125,6 +130,12 @@ impl S3Server {
         format!("http://{}", self.proxy)
     }
 
+    /// Returns the address of [`Self::endpoint`].
+    #[must_use]
+    pub fn proxy_address(&self) -> SocketAddr {
+        self.proxy
+    }
+
     /// Also serves on `listener`, which may be in another network namespace, and returns its URL.
     #[must_use]
     pub fn add_endpoint(&self, listener: TcpListener) -> String {
@@ -175,12 +186,26 @@ impl S3Server {
             "policy create s nodes policy.json".to_owned(),
             format!("policy attach s nodes --user {}", key[0]),
         ] {
-            let mut command = tool("mc", self.dir.path());
-            command.env("MC_HOST_s", format!("http://{}:{}@{}", ROOT_KEY[0], ROOT_KEY[1], self.proxy));
-            let output = run_with_timeout(command.arg("admin").args(arguments.split(' ')));
-            assert!(output.status.success(), "{output:?}");
+            self.run_minio_client(&format!("admin {arguments}"));
         }
         key
+    }
+
+    /// Adds the bucket of [`LOCKED_URL`] to MinIO, with a default Object Lock retention. As at Amazon, an upload into it
+    /// needs a checksum.
+    ///
+    /// # Panics
+    /// Panics if the server refuses.
+    pub fn add_locked_bucket(&self) {
+        self.run_minio_client("mb --with-lock s/locked");
+        self.run_minio_client("retention set --default compliance 1d s/locked");
+    }
+
+    fn run_minio_client(&self, arguments: &str) {
+        let mut command = tool("mc", self.dir.path());
+        command.env("MC_HOST_s", format!("http://{}:{}@{}", ROOT_KEY[0], ROOT_KEY[1], self.address));
+        let output = run_with_timeout(command.args(arguments.split(' ')));
+        assert!(output.status.success(), "{output:?}");
     }
 
     /// Breaks the next `count` connections that carry more than `after_bytes` in `direction` from now on.
@@ -237,6 +262,11 @@ fn start_proxy(listener: TcpListener, server: SocketAddr, state: Arc<Mutex<Proxy
     address
 }
 
+fn is_locked_upload_without_checksum(request: &[u8]) -> bool {
+    let has_header = |name: &str| memchr::memmem::find(request, format!("\r\n{name}").as_bytes()).is_some();
+    request.starts_with(b"PUT /locked/") && !has_header("content-md5:") && !has_header("x-amz-checksum-")
+}
+
 #[expect(clippy::disallowed_methods, reason = "the delay simulates a distant server")]
 fn forward(mut from: &TcpStream, mut to: &TcpStream, direction: Direction, state: &Mutex<ProxyState>) {
     let _ = to.set_nodelay(true);
@@ -260,6 +290,11 @@ fn forward(mut from: &TcpStream, mut to: &TcpStream, direction: Direction, state
             delay = state.read_delay;
         }
         drop(state);
+
+        if direction == Direction::Upload && is_locked_upload_without_checksum(&buffer[..length]) {
+            let _ = from.write_all(MISSING_CHECKSUM_RESPONSE.as_bytes());
+            break;
+        }
 
         std::thread::sleep(delay);
         if to.write_all(&buffer[..length]).is_err() {

@@ -12,20 +12,26 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_basics::reason::Reason;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
-use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService};
+use md5::{Digest as _, Md5};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsAuthorizer, AwsCredential};
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
+    HttpService,
+};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path;
 use object_store::{
     BackoffConfig, ClientOptions, GetOptions, MultipartUpload, ObjectStore as _, ObjectStoreExt as _,
     RetryConfig,
 };
-use reqwest::StatusCode;
-use reqwest::header::CONTENT_RANGE;
+use reqwest::header::{CONTENT_RANGE, HeaderValue};
+use reqwest::{Method, StatusCode};
 use tokio::runtime::{Handle, Runtime};
 use url::Url;
 
@@ -77,9 +83,14 @@ impl Drop for RequestRuntime {
     }
 }
 
-/// Gives `object_store` a client with our rules for proxies, roots and redirects.
+/// Gives `object_store` a client with our rules for proxies, roots and redirects. It also signs the requests, because a
+/// signature must cover the checksum that it adds.
 #[derive(Debug, Clone)]
-struct OwnClient(reqwest::Client);
+struct OwnClient {
+    client: reqwest::Client,
+    credential: Arc<AwsCredential>,
+    region: String,
+}
 
 impl HttpConnector for OwnClient {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
@@ -89,14 +100,30 @@ impl HttpConnector for OwnClient {
 
 #[async_trait]
 impl HttpService for OwnClient {
-    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let mut response = HttpService::call(&self.0, request).await?;
+    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        // With a default Object Lock retention, Amazon refuses an upload without a checksum. `object_store` offers only the
+        // `x-amz-checksum` headers, which not every provider knows.
+        if request.method() == Method::PUT {
+            let body = HttpResponseBody::new(request.body().clone()).bytes().await?;
+            let checksum =
+                HeaderValue::try_from(BASE64.encode(Md5::digest(&body))).map_err(invalid_request)?;
+            request.headers_mut().insert("content-md5", checksum);
+            *request.body_mut() = body.into();
+        }
+        let authorizer = AwsAuthorizer::new(&self.credential, "s3", &self.region);
+        authorizer.try_authorize(&mut request, None).map_err(invalid_request)?;
+
+        let mut response = HttpService::call(&self.client, request).await?;
         // See `findings/rclone-serves-an-s3-range-with-status-200.sh`.
         if response.status() == StatusCode::OK && response.headers().contains_key(CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
         Ok(response)
     }
+}
+
+fn invalid_request(err: impl std::error::Error + Send + Sync + 'static) -> HttpError {
+    HttpError::new(HttpErrorKind::Unknown, err)
 }
 
 impl S3Storage {
@@ -119,20 +146,30 @@ impl S3Storage {
             .timeout(REQUEST_TIMEOUT)
             .build();
 
+        let region = region.as_deref().unwrap_or(DEFAULT_REGION);
+        let credential = Arc::new(AwsCredential {
+            key_id: credentials.access_key_id.expose().to_owned(),
+            secret_key: credentials.secret_access_key.expose().to_owned(),
+            token: credentials.session_token.as_ref().map(|token| token.expose().to_owned()),
+        });
+        let client =
+            OwnClient { client: client.map_err(|err| failure(&err))?, credential, region: region.to_owned() };
+
         let mut builder = AmazonS3Builder::new()
-            .with_http_connector(OwnClient(client.map_err(|err| failure(&err))?))
+            .with_http_connector(client)
+            .with_skip_signature(true)
             .with_retry(RETRY)
             .with_disable_bulk_delete(true)
             .with_bucket_name(&url.bucket)
-            .with_region(region.as_deref().unwrap_or(DEFAULT_REGION))
+            .with_region(region)
+            // Without credentials, the builder would prepare to ask a cloud's metadata service for them.
             .with_access_key_id(credentials.access_key_id.expose())
-            .with_secret_access_key(credentials.secret_access_key.expose());
+            .with_secret_access_key(credentials.secret_access_key.expose())
+            // Amazon's other endpoints have no IPv6. An explicit endpoint stays as it is.
+            .with_use_dualstack_endpoint(true);
         if let Some(server) = server {
             builder =
                 builder.with_endpoint(server.as_str().trim_end_matches('/')).with_allow_http(is_plain_http);
-        }
-        if let Some(token) = &credentials.session_token {
-            builder = builder.with_token(token.expose());
         }
         let store = builder.build().map_err(|err| failure(&err))?;
 

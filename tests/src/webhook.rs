@@ -1,4 +1,4 @@
-//! A webhook that, like Slack's, accepts only JSON with a `text`. It also counts heartbeats.
+//! A webhook that, like Slack's, accepts only JSON with a `text`, of at most the length that Discord takes. It also counts heartbeats.
 
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,6 +11,7 @@ use tokio::runtime::Runtime;
 
 /// The part of the webhook's URL that must stay secret.
 pub const SECRET_PATH: &str = "/services/canary-webhook-token";
+const MAX_TEXT_LEN: usize = 2000;
 
 /// The requests that a webhook has received.
 #[derive(Debug, Default)]
@@ -78,7 +79,7 @@ impl WebhookReceiver {
 
 impl WebhookState {
     fn receive(&mut self, message: Value) -> StatusCode {
-        if !message["text"].is_string() {
+        if message["text"].as_str().is_none_or(|text| text.encode_utf16().count() > MAX_TEXT_LEN) {
             return StatusCode::BAD_REQUEST;
         }
         if self.refusals > 0 {

@@ -8,6 +8,7 @@
 //! The sender is the responding node with the lowest name among those whose requests succeed. The others copy its ledger,
 //! so a new sender continues where the last one stopped.
 
+mod chat_text;
 mod ledger;
 mod round;
 pub mod webhook;
@@ -17,7 +18,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
-use forest_basics::secret::Secret;
 use forest_core::health::{HealthReport, NotificationReport};
 use forest_core::spec::NotifyUrls;
 use futures::future::join_all;
@@ -143,10 +143,15 @@ impl Notifier {
             if is_sender {
                 ledger.value.open(sightings.lasting());
             }
-            if messages.begin_round() && is_sender {
+            if messages.begin_round()
+                && let Some(url) = &urls.webhook
+                && is_sender
+            {
                 for _ in 0..MESSAGES_PER_ROUND {
                     let delivery =
-                        self.deliver(urls.webhook.as_ref(), &mut ledger.value, &sightings, &forest);
+                        webhook::send_next(url, &self.settings.forest, &mut ledger.value, |id, problem| {
+                            sightings.has_cleared(id) && forest.would_show(id, problem)
+                        });
                     let Some(result) = delivery.await else { break };
                     if !messages.record(result) {
                         break;
@@ -166,24 +171,6 @@ impl Notifier {
                 }
             }
         }
-    }
-
-    /// Sends the next message that is due, if there is one.
-    async fn deliver(
-        &self,
-        url: Option<&Secret>,
-        ledger: &mut NotificationLedger,
-        sightings: &ProblemSightings,
-        forest: &NotifierRound<'_>,
-    ) -> Option<Result<(), Fault>> {
-        let url = url?;
-        let (id, next) =
-            ledger.next_message(|id, problem| sightings.has_cleared(id) && forest.would_show(id, problem))?;
-        let result = webhook::send_problem(url, &self.settings, &id, &next).await;
-        if result.is_ok() {
-            ledger.store(id, next.problem, next.stage);
-        }
-        Some(result)
     }
 
     /// Asks all members for their health. Returns `None` if this node reaches neither most of them nor the webhook. It is

@@ -10,15 +10,49 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::health::{ForestProblem, NotificationStage, NotifiedProblem};
 use forest_core::spec::{NotifySpec, NotifyUrls};
+use reqwest::StatusCode;
 use serde_json::{Value, json};
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 use url::Url;
 
+use super::chat_text;
+use super::ledger::NotificationLedger;
 use crate::config::AgentSettings;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A request that the receiver has not accepted.
+struct RequestFailure {
+    fault: Fault,
+    /// The status of the response, if there was one.
+    status: Option<StatusCode>,
+}
+
+impl RequestFailure {
+    /// Returns whether the receiver objects to this message, and may accept others.
+    fn concerns_message(&self) -> bool {
+        matches!(
+            self.status,
+            Some(StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY)
+        )
+    }
+
+    /// Also covers the statuses that can mean either a wrong URL or a firewall that filters texts.
+    fn may_concern_message(&self) -> bool {
+        self.status.is_some_and(|status| {
+            status.is_client_error()
+                && !matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
+        })
+    }
+}
+
+impl From<RequestFailure> for Fault {
+    fn from(failure: RequestFailure) -> Self {
+        failure.fault
+    }
+}
 
 /// Sends a test message and a heartbeat, and returns the keys of the spec whose URLs have accepted them.
 pub async fn send_test(urls: &NotifyUrls, settings: &AgentSettings) -> Result<Vec<String>, Fault> {
@@ -37,30 +71,50 @@ pub async fn send_test(urls: &NotifyUrls, settings: &AgentSettings) -> Result<Ve
     Ok(keys)
 }
 
-pub(super) async fn send_problem(
+/// Sends the next message that is due in `ledger`, if there is one. It stays due unless the receiver accepts it, or never will.
+pub(super) async fn send_next(
     url: &Secret,
-    settings: &AgentSettings,
-    id: &str,
-    record: &NotifiedProblem,
-) -> Result<(), Fault> {
-    send(url, Some(problem_body(&settings.forest, id, record))).await
+    forest: &ForestId,
+    ledger: &mut NotificationLedger,
+    has_ended: impl Fn(&str, &ForestProblem) -> bool,
+) -> Option<Result<(), Fault>> {
+    let (id, next) = ledger.next_message(has_ended)?;
+    let mut result = send(url, Some(problem_body(forest, &id, &next))).await;
+    if result.as_ref().is_err_and(RequestFailure::may_concern_message) {
+        result = send(url, Some(problem_body(forest, &id, &without_details(forest, &next)))).await;
+    }
+
+    let is_given_up = result.as_ref().is_err_and(RequestFailure::concerns_message);
+    if is_given_up {
+        tracing::warn!(problem = id, "the webhook refuses this notification; skipping it");
+    }
+    if result.is_ok() || is_given_up {
+        ledger.store(id, next.problem, next.stage);
+    }
+    Some(result.map_err(Fault::from))
+}
+
+/// Returns `record` without the texts to which a receiver or its firewall may object.
+fn without_details(forest: &ForestId, record: &NotifiedProblem) -> NotifiedProblem {
+    let problem = ForestProblem {
+        message: format!("{}; the webhook has refused the details", record.problem.reason),
+        remedy: format!("run `morpheus doctor {forest}`"),
+        ..record.problem.clone()
+    };
+    NotifiedProblem { problem, ..record.clone() }
 }
 
 fn problem_body(forest: &ForestId, id: &str, record: &NotifiedProblem) -> Value {
     let ForestProblem { reason, nodes, message, remedy } = &record.problem;
-    let text = match record.stage {
+    let text = if record.stage == NotificationStage::Resolved {
         // Further lines describe the forest as it was at the start.
-        NotificationStage::Resolved => {
-            format!(
-                "Resolved in forest {forest}. The problem was: {}",
-                message.lines().next().unwrap_or_default()
-            )
-        }
+        let summary = message.lines().next().unwrap_or_default();
+        chat_text::render(&format!("Resolved in forest {forest}. The problem was: {summary}"), None)
+    } else {
         // The message may be delivered much later.
-        _ => format!("Problem in forest {forest} at {:.0}: {message}\nNext: {remedy}", record.changed_at),
+        let description = format!("Problem in forest {forest} at {:.0}: {message}", record.changed_at);
+        chat_text::render(&description, Some(remedy))
     };
-    // Clients choose the names of streams, and Slack reads angle brackets as links and mentions.
-    let text = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
     json!({
         "text": text,
         "forest_id": forest,
@@ -73,7 +127,7 @@ fn problem_body(forest: &ForestId, id: &str, record: &NotifiedProblem) -> Value 
 }
 
 pub(super) async fn send_heartbeat(url: &Secret) -> Result<(), Fault> {
-    send(url, None).await
+    Ok(send(url, None).await?)
 }
 
 /// Returns whether any address of the host in `url` accepts a connection.
@@ -90,11 +144,12 @@ pub(super) async fn is_reachable(url: &Secret) -> bool {
 }
 
 /// Sends a POST with `body`, or else a GET.
-async fn send(url: &Secret, body: Option<Value>) -> Result<(), Fault> {
+async fn send(url: &Secret, body: Option<Value>) -> Result<(), RequestFailure> {
     let origin = NotifySpec::origin_of(url.expose()).unwrap_or_default();
     let key = if body.is_some() { "notify.url" } else { "notify.heartbeat_url" };
     let fault = |cause: String| {
-        Fault::new(Reason::NotificationFailed, format!("the request to {key} at {origin} failed: {cause}"))
+        let message = format!("the request to {key} at {origin} failed: {cause}");
+        RequestFailure { fault: Fault::new(Reason::NotificationFailed, message), status: None }
     };
     let transport_fault = |err: reqwest::Error| fault(root_cause_message(&err.without_url()));
 
@@ -113,24 +168,11 @@ async fn send(url: &Secret, body: Option<Value>) -> Result<(), Fault> {
         None => client.get(url.expose()),
     };
     let status = request.send().await.map_err(transport_fault)?.status();
-    if status.is_success() { Ok(()) } else { Err(fault(format!("HTTP status {status}"))) }
+    if status.is_success() {
+        return Ok(());
+    }
+    Err(RequestFailure { status: Some(status), ..fault(format!("HTTP status {status}")) })
 }
 
 #[cfg(test)]
-mod tests {
-    use forest_basics::testing::{assert_json_includes, parse_losslessly, read_sample};
-
-    use super::*;
-    use crate::health::notifier::ledger::NotificationLedger;
-
-    #[test]
-    fn problem_in_the_sample_ledger_is_sent_with_the_values_of_the_sample_notification() {
-        let ledger: NotificationLedger = parse_losslessly(&read_sample("0.1/node/notifications.json"));
-        let body = problem_body(&"grove".parse().unwrap(), "sample", &ledger.problems["sample"]);
-
-        let mut sample: Value = read_sample("0.1/wire/notification.json").parse().unwrap();
-        // The wording is not part of the format.
-        sample["text"] = body["text"].as_str().unwrap().into();
-        assert_json_includes(&body, &sample);
-    }
-}
+mod tests;

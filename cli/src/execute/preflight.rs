@@ -114,6 +114,9 @@ pub(crate) async fn preflight(
     if document.spec.hetzner != executor.document.spec.hetzner {
         order_machines(executor, document, &[], registry).await?;
     }
+    if operations.iter().any(may_add_firewall_rules) {
+        executor.forest.provider.machines.check_firewall(&executor.forest.record, document, &started).await?;
+    }
     if !executor.is_new && operations.iter().any(updates_firewall) {
         describe_firewall(executor, document, summary).await;
     }
@@ -268,12 +271,14 @@ pub(super) async fn stage_binaries(executor: &Executor<'_>, plan: &Plan) -> Resu
 }
 
 fn updates_firewall(operation: &Operation) -> bool {
+    may_add_firewall_rules(operation)
+        || matches!(operation, Operation::RemoveNodes(_) | Operation::CleanUp(_))
+}
+
+fn may_add_firewall_rules(operation: &Operation) -> bool {
     matches!(
         operation,
-        Operation::StartNodes(_)
-            | Operation::RemoveNodes(_)
-            | Operation::CleanUp(_)
-            | Operation::ApplySettings(SettingsChange { changes_ports: true, .. })
+        Operation::StartNodes(_) | Operation::ApplySettings(SettingsChange { changes_ports: true, .. })
     )
 }
 

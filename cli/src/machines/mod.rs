@@ -237,6 +237,16 @@ pub(crate) trait Machines {
         Ok(FirewallReview::default())
     }
 
+    /// Fails if the cloud firewall cannot hold the rules of the given document once the given nodes have their machines.
+    async fn check_firewall(
+        &self,
+        _: &ForestRecord,
+        _: &ForestDocument,
+        _: &[NodeId],
+    ) -> Result<(), CliError> {
+        Ok(())
+    }
+
     /// Returns those of the given host names whose DNS records the provider can keep current.
     async fn managed_hostnames(&self, _: &ForestRecord, _: &[String]) -> Result<ManagedHostnames, CliError> {
         Ok(ManagedHostnames::default())

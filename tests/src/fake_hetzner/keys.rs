@@ -70,8 +70,21 @@ pub(super) fn root_password(keys: &[String]) -> Value {
     if keys.is_empty() { json!("password-of-a-server-without-keys") } else { Value::Null }
 }
 
+/// Refuses more than 100 networks in one rule, and more than 500 in all.
+fn check_rules(body: &Value) -> Result<(), ApiErrorResponse> {
+    let count_networks = |rule: &Value| -> usize {
+        ["source_ips", "destination_ips"].iter().filter_map(|key| rule[key].as_array()).map(Vec::len).sum()
+    };
+    let counts: Vec<_> = body["rules"].as_array().into_iter().flatten().map(count_networks).collect();
+    if counts.iter().any(|count| *count > 100) || counts.iter().sum::<usize>() > 500 {
+        return Err((422, "invalid_input", "the firewall has too many rules".to_owned()));
+    }
+    Ok(())
+}
+
 pub(super) fn create_firewall(project: &mut FakeHetznerProject, body: &Value) -> HandlerResult {
     project.check_unique_name("firewalls", name(body))?;
+    check_rules(body)?;
     let id = project.allocate_id();
     let firewall = json!({"id": id, "name": name(body), "labels": labels(body), "rules": body["rules"],
         "created": "2026-11-22T20:16:55+00:00", "applied_to": body["apply_to"]});
@@ -88,7 +101,10 @@ pub(super) fn firewall_action(
 ) -> HandlerResult {
     let mut firewall = project.get("firewalls", id)?.clone();
     match action_name {
-        "set_rules" => firewall["rules"] = body["rules"].clone(),
+        "set_rules" => {
+            check_rules(body)?;
+            firewall["rules"] = body["rules"].clone();
+        }
         "remove_from_resources" => {
             let removed = body["remove_from"].as_array();
             let mut remaining = firewall["applied_to"].clone();

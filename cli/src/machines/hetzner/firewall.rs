@@ -27,6 +27,8 @@ use crate::share::registry_client::RegistryClient;
 const MANAGED_RULE_PREFIX: &str = "morpheus: ";
 /// Maximum number of source networks in one rule, according to Hetzner's API reference.
 const MAX_SOURCES_PER_RULE: usize = 100;
+/// Maximum number of effective rules in one firewall. Users report that each network of a rule counts as one.
+pub(super) const MAX_EFFECTIVE_RULES: usize = 500;
 /// Maximum number of times that one command replaces rules which other commands keep changing.
 const MAX_UPDATE_ATTEMPTS: usize = 5;
 /// Timeout for applying new rules to the servers.
@@ -70,10 +72,13 @@ impl CloudFirewallPolicy {
 
     /// Returns the managed rules for a forest that has these servers.
     pub fn rules(&self, servers: &[CloudServer]) -> Vec<FirewallRule> {
-        let peers = server_networks(servers.iter());
+        self.rules_for_peers(&server_networks(servers.iter()))
+    }
+
+    fn rules_for_peers(&self, peers: &BTreeSet<String>) -> Vec<FirewallRule> {
         let any = BTreeSet::from(["0.0.0.0/0".to_owned(), "::/0".to_owned()]);
         let peers_and = |networks: &[String]| {
-            if networks == [ANY_NETWORK] { any.clone() } else { &parse_networks(networks.iter()) | &peers }
+            if networks == [ANY_NETWORK] { any.clone() } else { &parse_networks(networks.iter()) | peers }
         };
         let clients = self.client_networks.as_deref().map_or_else(|| any.clone(), peers_and);
 
@@ -128,6 +133,23 @@ impl CloudFirewallPolicy {
             current.iter().filter(|rule| !is_managed(rule) && !managed.contains(&traffic(rule))).cloned(),
         );
         rules
+    }
+
+    /// Returns the number of effective rules that replace the `current` ones once servers have joined that have
+    /// `new_networks` public networks in all.
+    pub(super) fn count_effective_rules(
+        &self,
+        servers: &[CloudServer],
+        new_networks: usize,
+        current: &[FirewallRule],
+    ) -> usize {
+        let mut peers = server_networks(servers.iter());
+        peers.extend((0..new_networks).map(|number| format!("new network {number}")));
+
+        let mut rules = self.updated_rules(servers, current);
+        rules.retain(|rule| !is_managed(rule));
+        rules.extend(self.rules_for_peers(&peers));
+        rules.iter().map(|rule| rule.source_ips.len() + rule.destination_ips.len()).sum()
     }
 }
 

@@ -5,17 +5,22 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use forest_basics::binary::EngineKind;
+use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::EPHEMERAL_PORTS;
-use forest_hetzner::types::FirewallRule;
+use forest_hetzner::types::{CloudFirewall, FirewallRule};
 use ipnet::IpNet;
 
 use super::context::HetznerProvider;
-use super::firewall::{CloudFirewallPolicy, is_managed, server_networks};
+use super::firewall::{CloudFirewallPolicy, MAX_EFFECTIVE_RULES, is_managed, server_networks};
+use super::labels::ForestCloudLabels;
+use super::server_settings::orders_ipv4;
 use crate::error::CliError;
 use crate::machines::FirewallReview;
 use crate::machines::discovery::LocatedForest;
+use crate::record::ForestRecord;
+use crate::ui::pluralize;
 
 /// Timeout for reading the firewall, which must not hold up a repair.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,12 +35,7 @@ impl HetznerProvider {
 
         let record = &forest.record;
         let labels = record.forest_labels();
-        let selector = labels.forest_selector();
-        let Ok(response) = tokio::time::timeout(READ_TIMEOUT, self.api()?.firewalls(&selector)).await else {
-            return Err(CliError::new(Reason::HetznerUnreachable, "Hetzner Cloud did not respond in time"));
-        };
-        let firewalls = response?;
-        let Some(firewall) = firewalls.iter().find(|firewall| labels.matches(&firewall.labels)) else {
+        let Some(firewall) = self.read_firewall(&labels).await? else {
             return Ok(FirewallReview::default());
         };
 
@@ -65,6 +65,44 @@ impl HetznerProvider {
         };
         let exposures = rules.iter().filter(|rule| !is_managed(rule)).filter_map(describe).collect();
         Ok(FirewallReview { changes, exposures })
+    }
+
+    /// Fails if the firewall of `document` would have too many rules while the servers of `started` run beside all present
+    /// ones. Hetzner would refuse them only after those servers have been bought.
+    pub(super) async fn check_firewall_size(
+        &self,
+        record: &ForestRecord,
+        document: &ForestDocument,
+        started: &[NodeId],
+    ) -> Result<(), CliError> {
+        // Other ports can be closed on the nodes even while the API is down. The added rules are then unknown.
+        let firewall = self.read_firewall(&record.forest_labels()).await.ok().flatten();
+        let current = firewall.map(|firewall| firewall.rules).unwrap_or_default();
+
+        let new_servers = started.iter().filter(|node| self.located_server(record, node).is_none()).count();
+        let servers = self.located_servers.borrow();
+        let new_networks =
+            if orders_ipv4(&document.spec.hetzner, &servers) { 2 * new_servers } else { new_servers };
+        let count = CloudFirewallPolicy::of(document).count_effective_rules(&servers, new_networks, &current);
+        if count <= MAX_EFFECTIVE_RULES {
+            return Ok(());
+        }
+
+        let message = format!(
+            "the cloud firewall would need {count} rules for {}, but Hetzner allows {MAX_EFFECTIVE_RULES}; each address \
+             of a server and each listed network counts once for every port that admits it; nothing was changed",
+            pluralize(servers.len() + new_servers, "server")
+        );
+        let next = "use fewer nodes, or list fewer networks in clients.from, monitoring_from and ports";
+        Err(CliError::new(Reason::HetznerLimit, message).with_next(next))
+    }
+
+    async fn read_firewall(&self, labels: &ForestCloudLabels) -> Result<Option<CloudFirewall>, CliError> {
+        let selector = labels.forest_selector();
+        let Ok(response) = tokio::time::timeout(READ_TIMEOUT, self.api()?.firewalls(&selector)).await else {
+            return Err(CliError::new(Reason::HetznerUnreachable, "Hetzner Cloud did not respond in time"));
+        };
+        Ok(response?.into_iter().find(|firewall| labels.matches(&firewall.labels)))
     }
 }
 

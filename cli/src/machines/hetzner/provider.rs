@@ -150,6 +150,15 @@ impl Machines for HetznerProvider {
         self.compare_firewall(forest, document).await
     }
 
+    async fn check_firewall(
+        &self,
+        record: &ForestRecord,
+        document: &ForestDocument,
+        started: &[NodeId],
+    ) -> Result<(), CliError> {
+        self.check_firewall_size(record, document, started).await
+    }
+
     async fn managed_hostnames(
         &self,
         record: &ForestRecord,

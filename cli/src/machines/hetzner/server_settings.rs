@@ -8,7 +8,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::spec::HetznerSpec;
-use forest_hetzner::types::PrivateNetwork;
+use forest_hetzner::types::{CloudServer, PrivateNetwork};
 use jiff::Timestamp;
 
 use super::context::HetznerProvider;
@@ -116,7 +116,7 @@ impl HetznerProvider {
             network = Some(find_network(&api.networks().await?, name, zone)?);
         }
 
-        let ipv4 = spec.ipv4.unwrap_or_else(|| servers.iter().any(|server| server.address_v4().is_some()));
+        let ipv4 = orders_ipv4(spec, &servers);
         Ok(NewServerSettings {
             offers,
             currency: catalogue.currency,
@@ -126,6 +126,11 @@ impl HetznerProvider {
             notes,
         })
     }
+}
+
+/// Returns whether new servers get a public IPv4 address in a forest that has these `servers`.
+pub(super) fn orders_ipv4(spec: &HetznerSpec, servers: &[CloudServer]) -> bool {
+    spec.ipv4.unwrap_or_else(|| servers.iter().any(|server| server.address_v4().is_some()))
 }
 
 /// Returns the ID of the network called `name`, if it can give addresses to cloud servers in the network zone `zone`.

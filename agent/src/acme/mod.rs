@@ -10,7 +10,9 @@
 //! each can answer the challenges of the others without knowing about them. Nothing else in the agent waits for this
 //! service, which needs neither the share nor NATS.
 
+mod ca_client;
 mod challenge;
+mod dns;
 mod goal;
 mod order;
 mod readiness;
@@ -32,7 +34,7 @@ use tokio::time::Instant;
 
 use self::goal::AcmeGoal;
 use self::order::AcmeOrder;
-use self::schedule::AcmeState;
+use self::schedule::{AcmeState, OrderFailure};
 use crate::application_ports::ApplicationPorts;
 use crate::config::AgentSettings;
 use crate::host::state_file::AgentStateFile;
@@ -156,13 +158,13 @@ impl AcmeService {
         state.begin_attempt(Timestamp::now());
         let result = match readiness {
             Ok(_) => self.order(state, goal).await,
-            Err(fault) => Err(fault),
+            Err(fault) => Err(fault.into()),
         };
         match result {
             Ok(()) => self.offer_certificate(state),
-            Err(fault) => {
-                if state.record_failure(&fault, Timestamp::now()) {
-                    tracing::warn!(cause = fault.message, "failed to obtain a certificate; retrying");
+            Err(failure) => {
+                if state.record_failure(&failure, Timestamp::now()) {
+                    tracing::warn!(cause = failure.fault.message, "failed to obtain a certificate; retrying");
                 }
             }
         }
@@ -171,25 +173,21 @@ impl AcmeService {
 
     /// Orders a certificate. Each step that counts towards a limit of the CA is on disk first, because the agent can
     /// crash at any point.
-    async fn order(&self, state: &mut AcmeState, goal: &AcmeGoal) -> Result<(), Fault> {
+    async fn order(&self, state: &mut AcmeState, goal: &AcmeGoal) -> Result<(), OrderFailure> {
         self.save(state).await?;
         let mut order = AcmeOrder::place(goal).await?;
 
         if order.needs_validation() {
             state.begin_validation(Timestamp::now());
             self.save(state).await?;
-            order.validate().await?;
-            state.confirm_validation();
+            let result = order.validate().await;
+            state.end_validation(result.as_ref().err());
+            result?;
         }
 
         state.begin_issuance(goal, Timestamp::now());
         self.save(state).await?;
-        let certificate = order.finalize().await.map_err(|failure| {
-            if failure.was_refused {
-                state.withdraw_issuance();
-            }
-            failure.fault
-        })?;
+        let certificate = order.finalize().await.inspect_err(|failure| state.fail_issuance(failure))?;
 
         tracing::info!(identifiers = ?goal.identifiers, not_after = %certificate.not_after, "obtained a certificate");
         state.record_certificate(certificate);

@@ -1,50 +1,44 @@
 //! The requests of one order, through instant-acme. The behaviour that the comments describe is that of its version 0.8.5.
+//!
+//! A failed request does not show what the CA has done, so the order is read again until its status does.
 
-use std::pin::Pin;
 use std::time::Duration;
 
-use axum::http::{Request, Response};
-use bytes::Bytes;
 use forest_basics::error::root_cause_message;
 use forest_basics::fault::Fault;
-use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use instant_acme::{
-    Account, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType, Error, HttpClient, Identifier,
-    Key, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
+    Account, AuthorizationStatus, ChallengeType, Error, Identifier, Key, NewOrder, Order, OrderStatus,
+    Problem, RetryPolicy,
 };
 use jiff::Timestamp;
+use rcgen::{CertificateParams, CertificateSigningRequest, DistinguishedName, KeyPair};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 
+use super::ca_client::CaClient;
 use super::goal::AcmeGoal;
-use super::schedule::IssuedCertificate;
+use super::schedule::{IssuedCertificate, OrderFailure};
 
 /// The only profile of Let's Encrypt that covers addresses. Its certificates last 160 hours.
 const PROFILE: &str = "shortlived";
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait for the CA to validate, and to issue.
 const PROCESSING_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The default policy doubles its delay, and so polls for only 8 of its 30 seconds.
 const POLL_POLICY: RetryPolicy =
     RetryPolicy::new().initial_delay(POLL_INTERVAL).backoff(1.0).timeout(PROCESSING_TIMEOUT);
-const MAX_RESPONSE_BYTES: usize = 1 << 20;
+/// Time from a failed request to the next reading of the order.
+const REREAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum length of the CA's own explanation in a message, in characters.
 const MAX_DETAIL_LEN: usize = 500;
 
 /// An order that the CA has accepted.
 pub(super) struct AcmeOrder<'a> {
     goal: &'a AcmeGoal,
+    client: CaClient,
     order: Order,
-}
-
-/// The reason why an order has produced no certificate.
-pub(super) struct IssuanceFailure {
-    pub(super) fault: Fault,
-    /// Whether it is certain that the CA has issued none.
-    pub(super) was_refused: bool,
 }
 
 impl<'a> AcmeOrder<'a> {
@@ -52,9 +46,10 @@ impl<'a> AcmeOrder<'a> {
     ///
     /// # Errors
     /// Fails with `acme_order_failed` if the CA cannot be reached or refuses.
-    pub(super) async fn place(goal: &'a AcmeGoal) -> Result<Self, Fault> {
-        let order = place_order(goal).await.map_err(|err| order_fault(goal, &err))?;
-        Ok(Self { goal, order })
+    pub(super) async fn place(goal: &'a AcmeGoal) -> Result<Self, OrderFailure> {
+        let client = CaClient::new(&goal.ca).map_err(|err| order_fault(goal, &Error::Other(err.into())))?;
+        let order = place_order(goal, &client).await.map_err(|err| uncounted_failure(goal, &client, &err))?;
+        Ok(Self { goal, client, order })
     }
 
     /// Returns `false` if the CA still trusts earlier validations of all identifiers.
@@ -65,21 +60,31 @@ impl<'a> AcmeOrder<'a> {
     /// Asks the CA to validate the identifiers, and waits for the result.
     ///
     /// # Errors
-    /// Fails with `acme_validation_failed` and the CA's reason, or with `acme_order_failed` if a request fails.
-    pub(super) async fn validate(&mut self) -> Result<(), Fault> {
-        let result = match self.accept_challenges().await {
-            Ok(()) => self.order.poll_ready(&POLL_POLICY).await,
-            Err(err) => Err(err),
-        };
-        match result {
-            Ok(OrderStatus::Ready) => Ok(()),
-            Ok(_) | Err(Error::Api(_)) if let Some(fault) = self.find_failed_challenge().await => Err(fault),
-            Ok(_) => Err(Fault::new(
-                Reason::AcmeValidationFailed,
-                "the CA has rejected the order without a reason",
-            )),
-            Err(err) => Err(order_fault(self.goal, &err)),
+    /// Fails with `acme_validation_failed` and the CA's reason, or with `acme_order_failed` if no result can be read.
+    pub(super) async fn validate(&mut self) -> Result<(), OrderFailure> {
+        let poller = Poller::new(PROCESSING_TIMEOUT, REREAD_INTERVAL);
+        loop {
+            let result = self.await_validation().await;
+            match (self.order.state().status, result) {
+                (OrderStatus::Invalid, _) => break,
+                (OrderStatus::Ready, _) | (_, Ok(_)) => return Ok(()),
+                (_, Err(err)) => self.pause_or(poller, self.failure(&err)).await?,
+            }
         }
+
+        let fault = self.find_failed_challenge().await.unwrap_or_else(|| {
+            Fault::new(Reason::AcmeValidationFailed, "the CA has rejected the order without a reason")
+        });
+        Err(OrderFailure { is_counted: true, ..fault.into() })
+    }
+
+    async fn await_validation(&mut self) -> Result<OrderStatus, Error> {
+        if let Err(err) = self.accept_challenges().await {
+            // `err` explains more than a failure of this request would.
+            let _ = self.order.refresh().await;
+            return Err(err);
+        }
+        self.order.poll_ready(&POLL_POLICY).await
     }
 
     async fn accept_challenges(&mut self) -> Result<(), Error> {
@@ -113,42 +118,86 @@ impl<'a> AcmeOrder<'a> {
     ///
     /// # Errors
     /// Fails with `acme_order_failed`.
-    pub(super) async fn finalize(mut self) -> Result<IssuedCertificate, IssuanceFailure> {
+    pub(super) async fn finalize(mut self) -> Result<IssuedCertificate, OrderFailure> {
         let goal = self.goal;
-        let failure =
-            |err: &Error, was_refused| IssuanceFailure { fault: order_fault(goal, err), was_refused };
-        let key = self.order.finalize().await.map_err(|err| failure(&err, is_refusal(&err)))?;
+        let (key, request) = create_request(goal).map_err(|err| self.failure(&Error::Other(err.into())))?;
+        let mut finalization_error = self.order.finalize_csr(request.der()).await.err();
+        if let Some(err) = finalization_error.take_if(|err| is_refusal(err)) {
+            return Err(self.failure(&err));
+        }
 
-        // The certificate counts towards the CA's limits by now, so a failed request does not abandon it.
-        let poller = Poller::new(PROCESSING_TIMEOUT, POLL_INTERVAL);
-        let chain = loop {
-            match self.order.poll_certificate(&POLL_POLICY).await {
-                Ok(chain) => break chain,
-                Err(err) if self.order.state().status == OrderStatus::Invalid => {
-                    return Err(failure(&err, true));
-                }
-                Err(err) => poller.pause_or(failure(&err, false)).await?,
-            }
+        let chain = self.fetch_chain(finalization_error.as_ref()).await?;
+        let Some((not_before, not_after)) = validity_period(&chain) else {
+            return Err(OrderFailure {
+                is_counted: true,
+                ..self.failure(&Error::Str("a valid certificate"))
+            });
         };
-
-        let (not_before, not_after) =
-            validity_period(&chain).ok_or_else(|| failure(&Error::Str("a valid certificate"), false))?;
         Ok(IssuedCertificate {
             directory: goal.ca.directory_url().to_owned(),
             identifiers: goal.identifiers.clone(),
-            chain_and_key: format!("{chain}\n{key}").into(),
+            chain_and_key: format!("{chain}\n{}", key.serialize_pem()).into(),
             not_before,
             not_after,
         })
     }
+
+    /// Waits for the certificate, which the CA may have issued even after a `finalization_error`.
+    async fn fetch_chain(&mut self, finalization_error: Option<&Error>) -> Result<String, OrderFailure> {
+        let poller = Poller::new(PROCESSING_TIMEOUT, REREAD_INTERVAL);
+        loop {
+            let status = self.order.refresh().await.map(|state| state.status);
+            let err = match status {
+                Ok(OrderStatus::Ready | OrderStatus::Invalid) => {
+                    let problem = self.order.state().error.clone();
+                    let err = problem.map_or(Error::Str("a certificate"), Error::Api);
+                    return Err(self.failure(finalization_error.unwrap_or(&err)));
+                }
+                Ok(_) => match self.order.poll_certificate(&POLL_POLICY).await {
+                    Ok(chain) => return Ok(chain),
+                    Err(err) => err,
+                },
+                Err(err) => err,
+            };
+
+            let is_counted = self.order.state().status != OrderStatus::Invalid;
+            let failure = self.failure(finalization_error.unwrap_or(&err));
+            self.pause_or(poller, OrderFailure { is_counted, ..failure }).await?;
+        }
+    }
+
+    /// Waits for the next reading. Returns `failure` if the time is up, or if the CA has asked for a longer pause.
+    async fn pause_or(&self, poller: Poller, failure: OrderFailure) -> Result<(), OrderFailure> {
+        if failure.retry_after.is_some_and(|pause| pause.unsigned_abs() > PROCESSING_TIMEOUT) {
+            return Err(failure);
+        }
+        poller.pause_or(failure).await
+    }
+
+    fn failure(&self, err: &Error) -> OrderFailure {
+        uncounted_failure(self.goal, &self.client, err)
+    }
 }
 
-async fn place_order(goal: &AcmeGoal) -> Result<Order, Error> {
+fn uncounted_failure(goal: &AcmeGoal, client: &CaClient, err: &Error) -> OrderFailure {
+    OrderFailure { retry_after: client.remaining_pause(), ..order_fault(goal, err).into() }
+}
+
+/// Returns a new key and its signing request. `Order::finalize` would lose the key if its request failed.
+fn create_request(goal: &AcmeGoal) -> Result<(KeyPair, CertificateSigningRequest), rcgen::Error> {
+    let mut params = CertificateParams::new(goal.identifiers.clone())?;
+    // Let's Encrypt would check rcgen's default common name as a host name.
+    params.distinguished_name = DistinguishedName::new();
+    let key = KeyPair::generate()?;
+    let request = params.serialize_request(&key)?;
+    Ok((key, request))
+}
+
+async fn place_order(goal: &AcmeGoal, client: &CaClient) -> Result<Order, Error> {
     let der = PrivatePkcs8KeyDer::from_pem_slice(goal.account_key.expose().as_bytes())
         .map_err(|_| Error::KeyRejected)?;
     let key = (Key::from_pkcs8_der(der.clone_key())?, der.into());
-    let client = AcmeHttpClient::new(goal.ca.roots.as_deref()).map_err(|err| Error::Other(err.into()))?;
-    let builder = Account::builder_with_http(Box::new(client));
+    let builder = Account::builder_with_http(Box::new(client.clone()));
     let (account, _) = builder.create_from_key(key, goal.ca.directory_url().to_owned()).await?;
 
     let to_identifier =
@@ -191,43 +240,5 @@ fn describe(problem: &Problem) -> String {
     text.chars().map(|char| if char.is_control() { ' ' } else { char }).take(MAX_DETAIL_LEN).collect()
 }
 
-/// Sends instant-acme's requests with the agent's own HTTP client.
-struct AcmeHttpClient(reqwest::Client);
-
-impl AcmeHttpClient {
-    /// Returns a client that trusts the PEM certificates in `roots` besides those of the operating system.
-    fn new(roots: Option<&str>) -> reqwest::Result<Self> {
-        let roots = reqwest::Certificate::from_pem_bundle(roots.unwrap_or_default().as_bytes())?;
-        let builder = http::client_builder(ProxyPolicy::FromEnvironment, TrustRoots::System)
-            .tls_certs_merge(roots)
-            // RFC 8555 requires this header.
-            .user_agent(concat!("forest-agent/", env!("CARGO_PKG_VERSION")))
-            .timeout(REQUEST_TIMEOUT);
-        builder.build().map(Self)
-    }
-}
-
-impl HttpClient for AcmeHttpClient {
-    fn request(
-        &self,
-        request: Request<BodyWrapper<Bytes>>,
-    ) -> Pin<Box<dyn Future<Output = Result<BytesResponse, Error>> + Send>> {
-        let client = self.0.clone();
-        Box::pin(async move { send(&client, request).await.map_err(Error::Other) })
-    }
-}
-
-async fn send(
-    client: &reqwest::Client,
-    request: Request<BodyWrapper<Bytes>>,
-) -> Result<BytesResponse, Box<dyn std::error::Error + Send + Sync>> {
-    let response = client.execute(request.map(reqwest::Body::wrap).try_into()?).await?;
-
-    let mut head = Response::new(());
-    *head.status_mut() = response.status();
-    head.headers_mut().clone_from(response.headers());
-    let body = http::read_body(response, MAX_RESPONSE_BYTES)
-        .await
-        .map_err(|_| "the response is incomplete or too large")?;
-    Ok(head.map(|()| BodyWrapper::from(body)).into())
-}
+#[cfg(test)]
+mod tests;

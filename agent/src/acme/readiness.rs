@@ -1,7 +1,6 @@
 //! Checks what the CA is about to check. This costs nothing, whereas a failed validation can postpone the next order by an
 //! hour.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -11,18 +10,17 @@ use forest_basics::reason::Reason;
 use forest_core::spec::ACME_CHALLENGE_PORT;
 use forest_core::streams::format_name_list;
 use futures::future::{join_all, try_join_all};
-use tokio::net::lookup_host;
-use tokio::time::timeout;
 
 use super::challenge::{PATH_PREFIX, key_authorization};
+use super::dns::{self, Addresses};
 use super::goal::AcmeGoal;
 
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TOKEN: &str = "forest-agent-readiness-probe";
 const MAX_ANSWER_BYTES: usize = 256;
 
-/// Returns whether every address that the CA may pick answers challenges with the current account key.
+/// Returns whether every name server has the records, and every address that the CA may pick answers challenges with the
+/// current account key.
 ///
 /// # Errors
 /// Fails if an order cannot succeed, because the node has no public address or a host name resolves to no member.
@@ -33,29 +31,46 @@ pub(super) async fn check(goal: &AcmeGoal) -> Result<bool, Fault> {
 
     let resolved =
         try_join_all(goal.hostnames.iter().map(|hostname| resolve_to_member(goal, hostname))).await?;
-    let addresses: BTreeSet<IpAddr> = resolved.into_iter().flatten().collect();
+    let has_spread = resolved.iter().flatten().all(|answer| leads_to_member(goal, answer));
+    let addresses: Addresses = resolved.into_iter().flatten().flatten().collect();
 
     let probes = addresses.iter().map(|ip| may_answer(goal, SocketAddr::new(*ip, ACME_CHALLENGE_PORT)));
-    Ok(goal.is_firewall_current && join_all(probes).await.into_iter().all(|may_answer| may_answer))
+    Ok(has_spread
+        && goal.is_firewall_current
+        && join_all(probes).await.into_iter().all(|may_answer| may_answer))
 }
 
-/// Returns the addresses of `hostname`, of which at least one is a member's.
-async fn resolve_to_member(goal: &AcmeGoal, hostname: &str) -> Result<Vec<IpAddr>, Fault> {
-    let unresolved =
-        |problem: String| Fault::new(Reason::AcmeNameUnresolved, format!("{hostname} {problem}"));
-    let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((hostname, ACME_CHALLENGE_PORT))).await else {
-        return Err(unresolved("does not resolve to any address".to_owned()));
-    };
+fn leads_to_member(goal: &AcmeGoal, answer: &Addresses) -> bool {
+    !answer.is_disjoint(&goal.member_addresses)
+}
 
-    let addresses: BTreeSet<IpAddr> = found.map(|address| address.ip()).collect();
-    if addresses.is_disjoint(&goal.member_addresses) {
-        let addresses: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
-        return Err(unresolved(format!(
-            "leads to no node of the forest, but to {}",
-            format_name_list(&addresses)
-        )));
+/// Returns the answers that the CA may get for `hostname`, of which at least one has a member's address.
+async fn resolve_to_member(goal: &AcmeGoal, hostname: &str) -> Result<Vec<Addresses>, Fault> {
+    let mut answers = match hostname.parse::<IpAddr>() {
+        Ok(address) => vec![[address].into()],
+        Err(_) => dns::ask_authoritative_servers(hostname).await,
+    };
+    if answers.iter().any(|answer| leads_to_member(goal, answer)) {
+        return Ok(answers);
     }
-    Ok(addresses.into_iter().collect())
+
+    // A private CA may see names that are in no public zone.
+    if answers.is_empty() || goal.ca.directory.is_some() {
+        let answer = dns::ask_system(hostname).await;
+        if leads_to_member(goal, &answer) {
+            return Ok(vec![answer]);
+        }
+        answers.push(answer);
+    }
+
+    let addresses: Addresses = answers.into_iter().flatten().collect();
+    let addresses: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
+    let message = if addresses.is_empty() {
+        format!("{hostname} does not resolve to any address")
+    } else {
+        format!("{hostname} leads to no node of the forest, but to {}", format_name_list(&addresses))
+    };
+    Err(Fault::new(Reason::AcmeNameUnresolved, message))
 }
 
 /// Returns whether `address` gives the right answer to a challenge, or has a family in which this node cannot test that.

@@ -4,12 +4,15 @@
 //!
 //! | Limit | Share of a node |
 //! | --- | --- |
-//! | 5 certificates a week for one set of identifiers | All 5, because the set has the node's own address |
-//! | 50 certificates a week for one domain | An equal part |
+//! | 5 certificates for one set of identifiers, refilled within a week | All 5, because the set has the node's own address |
+//! | 50 new sets for one domain, refilled within a week | An equal part. Renewals of a set are exempt. |
 //! | 5 failed validations an hour for one identifier and account | An equal part, or a time slot with more than five nodes |
 //!
-//! An action counts from the moment before its request until it is known to be harmless. The waits shrink with the
-//! lifetime of the certificates if that is far shorter than those of Let's Encrypt.
+//! An action counts from the moment before its request, because the agent can crash, and is taken back unless the CA has
+//! counted it too. The waits shrink with the lifetime of the certificates if that is far shorter than those of Let's
+//! Encrypt, but the CA's own `Retry-After` does not.
+
+use std::collections::BTreeSet;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -23,11 +26,14 @@ use super::goal::AcmeGoal;
 use crate::host::state_file::{AgentStateFileContents, StateFileKind};
 
 const CERTIFICATES_PER_SET: usize = 5;
-const CERTIFICATES_PER_DOMAIN: usize = 50;
+const NEW_SETS_PER_DOMAIN: usize = 50;
 const FAILED_VALIDATIONS_PER_HOUR: usize = 5;
 const HOUR: SignedDuration = SignedDuration::from_hours(1);
-const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);
-/// Added to each of the CA's periods, because it counts an action later than the agent does.
+/// Time in which the CA refills a limit on certificates, one at a time. It gives one for a set every 34 hours.
+const REFILL_PERIOD: SignedDuration = SignedDuration::from_hours(5 * 34);
+/// Time for which an issued certificate is remembered.
+const HISTORY_PERIOD: SignedDuration = SignedDuration::from_hours(30 * 24);
+/// Added to the CA's period for validations, because it counts an action later than the agent does.
 const MARGIN: SignedDuration = SignedDuration::from_mins(2);
 /// Length of a node's turn in a forest of more than five nodes. An hour overlaps at most five of them.
 const SLOT_LENGTH: SignedDuration = SignedDuration::from_mins(16);
@@ -36,7 +42,7 @@ const SLOT_LENGTH: SignedDuration = SignedDuration::from_mins(16);
 const INITIAL_RETRY_DELAY: SignedDuration = SignedDuration::from_secs(5);
 const MAX_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(15);
 /// The longest delay after a failure that the agent has found without asking the CA.
-const MAX_LOCAL_RETRY_DELAY: SignedDuration = SignedDuration::from_mins(1);
+const MAX_LOCAL_RETRY_DELAY: SignedDuration = SignedDuration::from_secs(15);
 
 /// A certificate that the CA has issued.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,21 +67,40 @@ impl IssuedCertificate {
     }
 }
 
+/// The reason why an attempt has produced no certificate.
+#[derive(Debug)]
+pub(super) struct OrderFailure {
+    pub(super) fault: Fault,
+    /// Whether a validation has failed, or the CA may have issued the certificate.
+    pub(super) is_counted: bool,
+    /// The pause that the CA has asked for.
+    pub(super) retry_after: Option<SignedDuration>,
+}
+
+impl From<Fault> for OrderFailure {
+    fn from(fault: Fault) -> Self {
+        Self { fault, is_counted: false, retry_after: None }
+    }
+}
+
 /// The node's last certificate, and the history of its orders.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AcmeState {
     certificate: Option<IssuedCertificate>,
-    /// The settings to which `attempts` and `failure` belong.
+    /// The settings to which `attempts`, `failure` and `retry_after` belong.
     settings_digest: String,
     /// The number of attempts since the last success, and the time of the latest one.
     attempts: Option<(u32, Timestamp)>,
     failure: Option<AcmeFailure>,
+    /// The pause that the CA has asked for. It starts with the last time of `failure`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after: Option<SignedDuration>,
     /// The directory of the CA to which the remaining fields belong.
     directory: String,
-    /// The start of the last validation, unless that has succeeded.
+    /// The start of the last validation, if that has failed or was interrupted.
     failed_validation_at: Option<Timestamp>,
-    /// The certificates that the CA may have issued in the last week, oldest first.
+    /// The certificates that the CA may have issued within [`HISTORY_PERIOD`], oldest first.
     issuances: Vec<Issuance>,
 }
 
@@ -96,6 +121,7 @@ impl AcmeState {
             self.settings_digest.clone_from(&goal.settings_digest);
             self.attempts = None;
             self.failure = None;
+            self.retry_after = None;
         }
         if self.directory != goal.ca.directory_url() {
             goal.ca.directory_url().clone_into(&mut self.directory);
@@ -105,6 +131,7 @@ impl AcmeState {
 
         // A clock that was far ahead must not postpone the next order by as much.
         let times = self.issuances.iter_mut().map(|issuance| &mut issuance.at);
+        let times = times.chain(self.failure.iter_mut().map(|failure| &mut failure.last_at));
         for time in
             times.chain(&mut self.failed_validation_at).chain(self.attempts.iter_mut().map(|(_, at)| at))
         {
@@ -117,6 +144,7 @@ impl AcmeState {
         let limits = [
             self.renewal_time(goal),
             self.retry_time(),
+            self.requested_time(),
             self.validation_time(goal),
             self.issuance_time(goal),
         ];
@@ -154,6 +182,10 @@ impl AcmeState {
         Some(attempted_at + delay.min(self.fit_to_lifetime(limit)))
     }
 
+    fn requested_time(&self) -> Option<Timestamp> {
+        self.failure.as_ref()?.last_at.checked_add(self.retry_after?).ok()
+    }
+
     fn validation_time(&self, goal: &AcmeGoal) -> Option<Timestamp> {
         let per_hour = (FAILED_VALIDATIONS_PER_HOUR / goal.node_count.max(1)).max(1);
         let interval = HOUR / i32::try_from(per_hour).unwrap_or(1) + MARGIN;
@@ -161,16 +193,18 @@ impl AcmeState {
     }
 
     fn issuance_time(&self, goal: &AcmeGoal) -> Option<Timestamp> {
-        let per_node = (CERTIFICATES_PER_DOMAIN / goal.node_count.max(1)).max(1);
-        let newest_first = self.issuances.iter().rev();
-        let mut of_same_set =
-            newest_first.clone().filter(|issuance| issuance.identifiers == goal.identifiers);
+        let period = self.lifetime().map_or(REFILL_PERIOD, |lifetime| REFILL_PERIOD.min(lifetime * 2));
 
-        let oldest_counted =
-            [of_same_set.nth(CERTIFICATES_PER_SET - 1), newest_first.clone().nth(per_node - 1)];
-        let oldest_counted = oldest_counted.into_iter().flatten().map(|issuance| issuance.at).max()?;
-        let period = self.lifetime().map_or(WEEK + MARGIN, |lifetime| (WEEK + MARGIN).min(lifetime * 2));
-        Some(oldest_counted + period)
+        let of_same_set = self.issuances.iter().filter(|issuance| issuance.identifiers == goal.identifiers);
+        let of_same_set: Vec<_> = of_same_set.map(|issuance| issuance.at).collect();
+        if !of_same_set.is_empty() {
+            return next_use_at(&of_same_set, CERTIFICATES_PER_SET, period);
+        }
+
+        let mut sets = BTreeSet::new();
+        let of_new_sets = self.issuances.iter().filter(|issuance| sets.insert(&issuance.identifiers));
+        let of_new_sets: Vec<_> = of_new_sets.map(|issuance| issuance.at).collect();
+        next_use_at(&of_new_sets, (NEW_SETS_PER_DOMAIN / goal.node_count.max(1)).max(1), period)
     }
 
     /// Shortens `delay`, so that twenty attempts fit into the lifetime of a certificate.
@@ -192,24 +226,30 @@ impl AcmeState {
     pub(super) fn begin_attempt(&mut self, now: Timestamp) {
         let count = self.attempts.map_or(0, |(count, _)| count);
         self.attempts = Some((count.saturating_add(1), now));
+        self.retry_after = None;
     }
 
     pub(super) fn begin_validation(&mut self, now: Timestamp) {
         self.failed_validation_at = Some(now);
     }
 
-    pub(super) fn confirm_validation(&mut self) {
-        self.failed_validation_at = None;
+    /// Takes back [`Self::begin_validation`], unless the CA counts `failure`.
+    pub(super) fn end_validation(&mut self, failure: Option<&OrderFailure>) {
+        if failure.is_none_or(|failure| !failure.is_counted) {
+            self.failed_validation_at = None;
+        }
     }
 
     pub(super) fn begin_issuance(&mut self, goal: &AcmeGoal, now: Timestamp) {
-        self.issuances.retain(|issuance| now < issuance.at + WEEK + MARGIN);
+        self.issuances.retain(|issuance| now < issuance.at + HISTORY_PERIOD);
         self.issuances.push(Issuance { at: now, identifiers: goal.identifiers.clone() });
     }
 
-    /// Takes back [`Self::begin_issuance`], because the CA has refused.
-    pub(super) fn withdraw_issuance(&mut self) {
-        self.issuances.pop();
+    /// Takes back [`Self::begin_issuance`], unless the CA may count `failure`.
+    pub(super) fn fail_issuance(&mut self, failure: &OrderFailure) {
+        if !failure.is_counted {
+            self.issuances.pop();
+        }
     }
 
     pub(super) fn record_certificate(&mut self, certificate: IssuedCertificate) {
@@ -219,7 +259,9 @@ impl AcmeState {
     }
 
     /// Records the end of a failed attempt, and returns whether its cause differs from the previous one's.
-    pub(super) fn record_failure(&mut self, fault: &Fault, now: Timestamp) -> bool {
+    pub(super) fn record_failure(&mut self, failure: &OrderFailure, now: Timestamp) -> bool {
+        let fault = &failure.fault;
+        self.retry_after = failure.retry_after;
         let previous = self.failure.take();
         let since = previous.as_ref().map_or(now, |previous| previous.since);
 
@@ -279,6 +321,16 @@ impl AcmeState {
         let message = format!("{cause}, so the CA's limits allow no order before {until}");
         Some(AcmeFailure { reason: Reason::AcmeOrderPostponed.into(), message, since, last_at: since })
     }
+}
+
+/// Returns the time from which a limit of `capacity` that refills evenly within `period` allows a further use.
+fn next_use_at(uses: &[Timestamp], capacity: usize, period: SignedDuration) -> Option<Timestamp> {
+    let interval = period / i32::try_from(capacity).ok()?;
+    let mut full_at = *uses.first()?;
+    for used_at in uses {
+        full_at = full_at.max(*used_at) + interval;
+    }
+    Some(full_at - period + interval)
 }
 
 /// Returns the start of this node's first slot that has not ended at `time`.

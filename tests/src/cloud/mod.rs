@@ -6,6 +6,7 @@
 //!                └──────────────────── one IPv6-only bridge, 2001:db8:f0e5::/48 ────────────────────┘
 //! ```
 
+mod caching_resolver;
 pub mod cli_host;
 mod fake_agent;
 mod machine;
@@ -23,6 +24,7 @@ use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+pub use caching_resolver::CachingResolver;
 pub use cli_host::{CapturedCommandOutput, OperatorMachineFixture};
 pub use fake_agent::{FakeAgentResponses, HealthReportFn, health_report};
 pub use machine::SimulatedMachine;
@@ -454,7 +456,11 @@ fn api_hooks(servers: &Arc<SimulatedCloudMachinePool>) -> FakeHetznerCallbacks {
 
 /// Returns the `resolv.conf` of the simulated hosts.
 pub(crate) fn resolv_conf() -> String {
-    format!("nameserver {}\n", host_address(0, STORAGE_BOX_HOST))
+    format!("nameserver {}\n", dns_address())
+}
+
+fn dns_address() -> Ipv6Addr {
+    host_address(0, STORAGE_BOX_HOST)
 }
 
 /// Returns the IPv6 subnet number of the simulated cloud server `id`.

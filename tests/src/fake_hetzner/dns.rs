@@ -9,18 +9,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use hickory_resolver::proto::op::{Message, ResponseCode};
+use hickory_resolver::proto::rr::rdata::{CNAME, NS, SOA};
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+
+use super::world::FakeHetznerProject;
 use super::{FakeHetzner, FakeHetznerHandlerState, SubaccountCallback};
 
 /// The domain of the host names of simulated Storage Boxes and their subaccounts.
 pub const STORAGE_BOX_DOMAIN: &str = "your-storagebox.test";
 /// Interval at which the server activates logins and checks whether it has been dropped.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Length of the header of a DNS message (RFC 1035, section 4.1.1).
-const HEADER_BYTES: usize = 12;
-/// The type and class of a question for an IPv6 address.
-const AAAA_QUESTION: [u8; 4] = [0, 28, 0, 1];
-/// The DNS response code for a name that does not exist.
-const NXDOMAIN: u8 = 3;
+/// The name under which this server is the authoritative one of each zone.
+const NAME_SERVER: &str = "ns.hetzner.test";
+/// Seconds for which a resolver may remember that a name in a zone does not exist, as at Hetzner.
+const NEGATIVE_TTL: u32 = 3600;
 
 /// How long a new subaccount stays unusable after the first lookup of its name.
 #[derive(Debug, Clone, Copy)]
@@ -85,7 +88,7 @@ impl StorageBoxDnsServer {
         Self { state, running: Some(running), thread: Some(thread) }
     }
 
-    /// Also serves the IPv6 records in the DNS zones of `api`.
+    /// Also serves the DNS zones of `api` with their IPv6 records and aliases.
     pub fn serve_zones_of(&self, api: &FakeHetzner) {
         lock(&self.state).api = Arc::downgrade(&api.shared);
     }
@@ -153,6 +156,9 @@ impl StorageBoxDnsState {
     }
 
     fn name_exists(&mut self, name: &str) -> bool {
+        if name == NAME_SERVER {
+            return true;
+        }
         let Some((username, STORAGE_BOX_DOMAIN)) = name.split_once('.') else { return false };
         match self.accounts.get_mut(username) {
             Some(account) => {
@@ -165,41 +171,67 @@ impl StorageBoxDnsState {
 
 /// Returns the response to a query with one question, or `None` if the query is malformed.
 fn respond(state: &Mutex<StorageBoxDnsState>, query: &[u8]) -> Option<Vec<u8>> {
-    let mut labels = Vec::new();
-    let mut offset = HEADER_BYTES;
-    while let length @ 1.. = usize::from(*query.get(offset)?) {
-        labels.push(std::str::from_utf8(query.get(offset + 1..=offset + length)?).ok()?);
-        offset += 1 + length;
-    }
-    let mut response = query.get(..offset + 1 + AAAA_QUESTION.len())?.to_vec();
-    let name = labels.join(".");
+    let query = Message::from_vec(query).ok()?;
+    let question = query.queries.first()?;
+    let name = question.name.to_ascii().trim_end_matches('.').to_lowercase();
+
     // The API calls this server with the project locked, so the two locks are never held together here.
     let api = lock(state).api.upgrade();
-    let records = api.map(|api| api.project().resolve(&name, "AAAA")).unwrap_or_default();
-    let mut addresses: Vec<Ipv6Addr> = records.iter().filter_map(|value| value.parse().ok()).collect();
-    let mut state = lock(state);
-    addresses.extend(state.name_exists(&name).then_some(state.address));
-    let exists = !addresses.is_empty();
-    addresses.retain(|_| response.ends_with(&AAAA_QUESTION));
-    // The flags mark an authoritative response from a recursive server. The four section counts follow.
-    let code = if exists { 0 } else { NXDOMAIN };
-    response[2..HEADER_BYTES].copy_from_slice(&[
-        0x85,
-        0x80 | code,
-        0,
-        1,
-        0,
-        u8::try_from(addresses.len()).ok()?,
-        0,
-        0,
-        0,
-        0,
-    ]);
-    for address in addresses {
-        let pointer_to_question = [0xc0, 12];
-        let zero_ttl_and_length = [0, 0, 0, 0, 0, 16];
-        response.extend(pointer_to_question.into_iter().chain(AAAA_QUESTION).chain(zero_ttl_and_length));
-        response.extend(address.octets());
+    let read = |name: &str| read_zone(&api.as_ref()?.project(), name);
+    let (zone, records) = read(&name).unzip();
+    let mut records = records.unwrap_or_default();
+    {
+        let mut state = lock(state);
+        if state.name_exists(&name) {
+            records.push(RData::AAAA(state.address.into()));
+        }
     }
-    Some(response)
+
+    let mut response = Message::response(query.metadata.id, query.metadata.op_code);
+    response.metadata.authoritative = true;
+    response.metadata.recursion_available = true;
+    response.metadata.recursion_desired = query.metadata.recursion_desired;
+    response.add_query(question.clone());
+    if records.is_empty() {
+        response.metadata.response_code = ResponseCode::NXDomain;
+    }
+    records.retain(|data| [question.query_type, RecordType::CNAME].contains(&data.record_type()));
+    response.add_answers(records.into_iter().map(|data| Record::from_rdata(question.name.clone(), 0, data)));
+
+    // Only a recursive server follows an alias.
+    if let Some(RData::CNAME(CNAME(target))) = response.answers.first().map(|record| record.data.clone())
+        && query.metadata.recursion_desired
+        && let Some((_, mut records)) = read(target.to_ascii().trim_end_matches('.'))
+    {
+        records.retain(|data| data.record_type() == question.query_type);
+        response.add_answers(records.into_iter().map(|data| Record::from_rdata(target.clone(), 0, data)));
+    }
+    if let Some(zone) = zone.filter(|_| response.answers.is_empty()) {
+        let soa = SOA::new(full_name(NAME_SERVER)?, zone.clone(), 1, 86_400, 10_800, 3_600_000, NEGATIVE_TTL);
+        response.add_authority(Record::from_rdata(zone, NEGATIVE_TTL, RData::SOA(soa)));
+    }
+    response.to_vec().ok()
+}
+
+/// Returns the zone that contains `name`, and the records of that name.
+fn read_zone(project: &FakeHetznerProject, name: &str) -> Option<(Name, Vec<RData>)> {
+    let owner = full_name(name)?;
+    let zone =
+        project.names("zones").iter().filter_map(|zone| full_name(zone)).find(|zone| zone.zone_of(&owner))?;
+
+    let mut records = Vec::new();
+    for value in project.resolve(name, "AAAA") {
+        records.push(RData::AAAA(value.parse::<Ipv6Addr>().ok()?.into()));
+    }
+    for value in project.resolve(name, "CNAME") {
+        records.push(RData::CNAME(CNAME(full_name(&value)?)));
+    }
+    if zone == owner {
+        records.push(RData::NS(NS(full_name(NAME_SERVER)?)));
+    }
+    Some((zone, records))
+}
+
+fn full_name(text: &str) -> Option<Name> {
+    Name::from_ascii(format!("{}.", text.trim_end_matches('.'))).ok()
 }

@@ -92,6 +92,7 @@ impl TestTier {
         if self.suites().contains(&TestSuite::Slow) {
             packages.extend(WEBDAV_SERVER_PACKAGES);
             packages.extend(REAL_CLIENT_PACKAGES);
+            packages.push("unbound");
             // Other builds of Node.js include npm, and conflict with Debian's package.
             if Command::new("npm").arg("--version").output().is_err() {
                 packages.push("npm");

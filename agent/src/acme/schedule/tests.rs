@@ -6,6 +6,8 @@ use super::*;
 
 const LIFETIME: SignedDuration = SignedDuration::from_hours(160);
 const DAY: SignedDuration = SignedDuration::from_hours(24);
+const WEEK: SignedDuration = SignedDuration::from_hours(7 * 24);
+const REQUESTED_PAUSE: SignedDuration = SignedDuration::from_hours(2);
 const START: Timestamp = Timestamp::constant(1_800_000_000, 0);
 
 /// The way in which an attempt ends.
@@ -16,12 +18,20 @@ enum Outcome {
     ValidationFails,
     CrashDuringValidation,
     CrashAfterIssuance,
+    /// The CA responds to the finalization with a server error, and issues nothing.
+    FinalizationFails,
+    /// The validation succeeds, but the CA does not show that in time.
+    PollingFails,
+    /// The CA responds with a `Retry-After` of [`REQUESTED_PAUSE`].
+    Overloaded,
 }
 
 /// A node, which restarts after every attempt and then has only its state file.
 struct SimulatedNode {
     goal: AcmeGoal,
     state: AcmeState,
+    /// The time before which the CA has asked for no request.
+    paused_until: Timestamp,
 }
 
 /// A forest, and the events that count towards the CA's limits.
@@ -34,8 +44,11 @@ struct SimulatedForest {
 
 impl SimulatedForest {
     fn new(node_count: usize) -> Self {
-        let node =
-            |index| SimulatedNode { goal: AcmeGoal::example(index, node_count), state: AcmeState::default() };
+        let node = |index| SimulatedNode {
+            goal: AcmeGoal::example(index, node_count),
+            state: AcmeState::default(),
+            paused_until: START,
+        };
         let nodes = (0..node_count).map(node).collect();
         Self { nodes, now: START, failed_validations: Vec::new(), certificates: BTreeMap::new() }
     }
@@ -47,44 +60,68 @@ impl SimulatedForest {
         state
     }
 
+    fn due_time(&self, index: usize) -> Timestamp {
+        self.state(index).next_attempt_at(&self.nodes[index].goal, self.now)
+    }
+
     /// Lets `duration` pass, in which every attempt has `outcome`.
     fn run(&mut self, duration: SignedDuration, outcome: Outcome) {
         let end = self.now + duration;
+        let mut due_times: Vec<_> = (0..self.nodes.len()).map(|index| self.due_time(index)).collect();
         loop {
-            let due_time =
-                |index| (self.state(index).next_attempt_at(&self.nodes[index].goal, self.now), index);
-            let (due_at, index) = (0..self.nodes.len()).map(due_time).min().unwrap();
+            let (due_at, index) = due_times.iter().copied().zip(0..).min().unwrap();
             if due_at >= end {
                 self.now = end;
                 return;
             }
 
             self.now = self.now.max(due_at);
+            assert!(self.now >= self.nodes[index].paused_until, "a node has ignored Retry-After");
+            if outcome == Outcome::Overloaded {
+                self.nodes[index].paused_until = self.now + REQUESTED_PAUSE;
+            }
+
             let mut state = self.state(index);
             self.attempt(&mut state, &self.nodes[index].goal.clone(), outcome);
             self.nodes[index].state = serde_json::from_value(serde_json::json!(state)).unwrap();
+            due_times[index] = self.due_time(index);
         }
     }
 
     fn attempt(&mut self, state: &mut AcmeState, goal: &AcmeGoal, outcome: Outcome) {
         let now = self.now;
         state.begin_attempt(now);
-        if outcome == Outcome::CaUnreachable {
-            state.record_failure(&Fault::new(Reason::AcmeOrderFailed, "down"), now);
+        let ca_error = OrderFailure::from(Fault::new(Reason::AcmeOrderFailed, "down"));
+        if matches!(outcome, Outcome::CaUnreachable | Outcome::Overloaded) {
+            let retry_after = (outcome == Outcome::Overloaded).then_some(REQUESTED_PAUSE);
+            state.record_failure(&OrderFailure { retry_after, ..ca_error }, now);
             return;
         }
 
         state.begin_validation(now);
+        if outcome == Outcome::PollingFails {
+            state.end_validation(Some(&ca_error));
+            state.record_failure(&ca_error, now);
+            return;
+        }
         if matches!(outcome, Outcome::ValidationFails | Outcome::CrashDuringValidation) {
             self.failed_validations.push(now);
             if outcome == Outcome::ValidationFails {
-                state.record_failure(&Fault::new(Reason::AcmeValidationFailed, "blocked"), now);
+                let fault = Fault::new(Reason::AcmeValidationFailed, "blocked");
+                let failure = OrderFailure { is_counted: true, ..fault.into() };
+                state.end_validation(Some(&failure));
+                state.record_failure(&failure, now);
             }
             return;
         }
-        state.confirm_validation();
+        state.end_validation(None);
 
         state.begin_issuance(goal, now);
+        if outcome == Outcome::FinalizationFails {
+            state.fail_issuance(&ca_error);
+            state.record_failure(&ca_error, now);
+            return;
+        }
         self.certificates.entry(goal.identifiers.clone()).or_default().push(now);
         if outcome == Outcome::Success {
             state.record_certificate(certificate(goal, now, LIFETIME));
@@ -102,10 +139,10 @@ impl SimulatedForest {
         let node_count = self.nodes.len();
         assert!(peak(self.failed_validations.clone(), HOUR) <= 5, "{node_count} nodes fail too often");
         for times in self.certificates.values() {
-            assert!(peak(times.clone(), WEEK) <= 5, "one of {node_count} nodes orders too often");
+            assert!(fits_weekly_limit(times.clone(), 5), "one of {node_count} nodes orders too often");
         }
-        let all = self.certificates.values().flatten().copied().collect();
-        assert!(peak(all, WEEK) <= 50, "{node_count} nodes order too often");
+        let new_sets = self.certificates.values().map(|times| times[0]).collect();
+        assert!(fits_weekly_limit(new_sets, 50), "{node_count} nodes order too often");
     }
 }
 
@@ -119,6 +156,15 @@ fn certificate(goal: &AcmeGoal, not_before: Timestamp, lifetime: SignedDuration)
     }
 }
 
+/// Returns whether no run of `times` needs more than `limit` and what is refilled meanwhile, at `limit` a week.
+fn fits_weekly_limit(mut times: Vec<Timestamp>, limit: i32) -> bool {
+    times.sort();
+    (0..times.len()).all(|start| {
+        let mut run = times[start..].iter().zip(1..);
+        run.all(|(time, count)| time.duration_since(times[start]) >= WEEK / limit * (count - limit))
+    })
+}
+
 /// Returns the highest number of `times` within any `period`.
 fn peak(mut times: Vec<Timestamp>, period: SignedDuration) -> usize {
     times.sort();
@@ -128,17 +174,26 @@ fn peak(mut times: Vec<Timestamp>, period: SignedDuration) -> usize {
 
 #[test]
 fn year_of_renewals_restarts_and_failures_stays_within_the_limits() {
-    use Outcome::{CaUnreachable, CrashAfterIssuance, CrashDuringValidation, Success, ValidationFails};
+    use Outcome::Success;
+    let failures = [
+        Outcome::ValidationFails,
+        Outcome::CrashDuringValidation,
+        Outcome::CrashAfterIssuance,
+        Outcome::CaUnreachable,
+        Outcome::FinalizationFails,
+        Outcome::PollingFails,
+        Outcome::Overloaded,
+    ];
     for node_count in [1, 2, 3, 5, 6, forest_core::spec::MAX_ACME_NODES] {
         let mut forest = SimulatedForest::new(node_count);
-        for failure in [ValidationFails, CrashDuringValidation, CrashAfterIssuance, CaUnreachable] {
-            for _ in 0..76 {
+        for failure in failures {
+            for _ in 0..42 {
                 forest.run(DAY, Success);
                 assert!(forest.has_usable_certificates(), "{node_count} nodes before {failure:?}");
             }
 
             forest.run(WEEK, failure);
-            forest.run(WEEK + DAY, Success);
+            forest.run(DAY * 3, Success);
         }
 
         forest.assert_within_limits();
@@ -157,6 +212,45 @@ fn first_orders_that_keep_failing_stay_within_the_limits_and_then_succeed_within
         forest.assert_within_limits();
         assert!(forest.has_usable_certificates());
     }
+}
+
+#[test]
+fn short_fault_of_the_ca_delays_the_first_certificates_by_minutes() {
+    for fault in [Outcome::CaUnreachable, Outcome::FinalizationFails, Outcome::PollingFails] {
+        let mut forest = SimulatedForest::new(3);
+
+        forest.run(SignedDuration::from_mins(5), fault);
+        forest.run(SignedDuration::from_mins(5), Outcome::Success);
+
+        assert!(forest.has_usable_certificates(), "{fault:?}");
+    }
+}
+
+#[test]
+fn name_that_has_long_been_missing_is_looked_up_several_times_a_minute() {
+    let goal = AcmeGoal::example(0, 3);
+    let mut state = AcmeState::default();
+    for _ in 0..100 {
+        state.begin_attempt(START);
+        state.record_failure(&Fault::new(Reason::AcmeNameUnresolved, "missing").into(), START);
+    }
+
+    assert!(state.next_attempt_at(&goal, START) < START + SignedDuration::from_secs(20));
+}
+
+#[test]
+fn names_that_change_every_hour_stay_within_the_limit_of_the_domain() {
+    let mut forest = SimulatedForest::new(10);
+
+    for hour in 0..400 {
+        for node in &mut forest.nodes {
+            node.goal.identifiers[1] = format!("name-{hour}.example.org");
+        }
+        forest.run(HOUR, Outcome::Success);
+    }
+
+    forest.assert_within_limits();
+    assert!(forest.certificates.len() > 100);
 }
 
 #[test]

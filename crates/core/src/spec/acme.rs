@@ -14,9 +14,9 @@ use super::{ForestSpec, is_default};
 pub const LETS_ENCRYPT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 /// The port on which a CA validates an HTTP-01 challenge (RFC 8555, section 8.3).
 pub const ACME_CHALLENGE_PORT: u16 = 80;
-/// Maximum number of nodes with automatic certificates. Each needs up to three a week, and Let's Encrypt issues 50 a week
-/// for one registered domain.
-pub const MAX_ACME_NODES: usize = 16;
+/// Maximum number of nodes with automatic certificates. Each needs its own, and Let's Encrypt issues 50 at once for one
+/// registered domain. It does not count renewals.
+pub const MAX_ACME_NODES: usize = 50;
 /// Maximum number of host names. A certificate of the profile `shortlived` has up to 25 identifiers, of which the node's
 /// addresses take two.
 const MAX_HOSTNAMES: usize = 23;

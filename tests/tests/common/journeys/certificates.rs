@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use forest_core::health::AcmeReport;
-use forest_tests::cloud::CapturedCommandOutput;
+use forest_tests::cloud::{CachingResolver, CapturedCommandOutput};
 use forest_tests::nimsforest::shop::{self, Webhook};
 use forest_tests::nimsforest::{WebhookConnection, tls_config_trusting};
 use forest_tests::wait::{sleep_poll_intervals, wait_for_value, wait_until};
@@ -27,6 +27,8 @@ const WEBHOOKS_PER_SECOND: u32 = 6;
 /// A zone whose records morpheus cannot change, and a name in it.
 const FOREIGN_ZONE: &str = "example.net";
 const FOREIGN_HOSTNAME: &str = "shop.example.net";
+/// A name in that zone that is an alias for the first.
+const FOREIGN_ALIAS: &str = "www.example.net";
 
 pub(super) fn nodes_renew_three_times_without_morpheus(journey: &mut Journey) {
     let forest = &journey.forest;
@@ -91,8 +93,12 @@ pub(super) fn agents_finish_once_a_foreign_zone_has_the_records(journey: &mut Jo
     let forest = &journey.forest;
     let nodes = forest.nodes();
     let zone = forest.cloud().api.project().add_secondary_zone(FOREIGN_ZONE);
+    let resolver = CachingResolver::start(forest.cloud());
+    assert!(!resolver.resolves(FOREIGN_HOSTNAME) && !resolver.resolves(FOREIGN_ALIAS));
 
-    let output = apply_edited(forest, "45s", |spec| spec["clients"]["hostnames"] = json!([FOREIGN_HOSTNAME]));
+    let output = apply_edited(forest, "45s", |spec| {
+        spec["clients"]["hostnames"] = json!([FOREIGN_HOSTNAME, FOREIGN_ALIAS]);
+    });
 
     assert_ne!(output.code, Some(0), "{output:?}");
     assert_mentions(&output, &format!("does not maintain the DNS records of {FOREIGN_HOSTNAME}"));
@@ -102,11 +108,18 @@ pub(super) fn agents_finish_once_a_foreign_zone_has_the_records(journey: &mut Jo
         assert!(error.contains(&node.ip.to_string()), "{error}");
         forest.cloud().api.project().add_record_set(zone, "shop", "AAAA", &node.ip.to_string());
     }
+    forest.cloud().api.project().add_record_set(zone, "www", "CNAME", FOREIGN_HOSTNAME);
+    println!("{} the records exist", Timestamp::now());
 
     for node in &nodes {
         let open = || connect(forest, node, FOREIGN_HOSTNAME);
         wait_for_value("the node has a certificate for the name", open, Result::is_ok).unwrap();
     }
+    println!("{} every node has its certificate", Timestamp::now());
+    assert!(
+        !resolver.resolves(FOREIGN_HOSTNAME),
+        "the resolver should still remember that the name was missing"
+    );
 }
 
 /// Connects to `node` as a client that trusts only Pebble's root.

@@ -1,9 +1,10 @@
 //! The streams, consumers, key-value buckets and object stores that an account declares.
 //!
 //! The names and defaults are those of the [JetStream API](https://docs.nats.io/reference/reference-protocols/nats_api_reference),
-//! except that a consumer acknowledges explicitly by default, as it does in every client library. The server accepts a
-//! change of `first_seq` and of `placement`, but the former removes all messages at its next start, and the latter starts
-//! a move that the mover does not protect (measured with 2.12.8 and 2.15.1). Both are therefore fixed.
+//! except that a consumer acknowledges explicitly by default, as it does in every client library, and that a full work queue
+//! or interest stream refuses new messages. The server accepts a change of `first_seq` and of `placement`, but the former
+//! removes all messages at its next start, and the latter starts a move that the mover does not protect (measured with
+//! 2.12.8 and 2.15.1). Both are therefore fixed.
 
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
@@ -157,7 +158,8 @@ const STREAM_FIELDS: &[Field] = &[
         "discard",
         rule::discard,
         Choice(&["old", "new"]),
-        "Whether a full stream removes old messages or refuses new ones.",
+        "Whether a full stream removes old messages or refuses new ones. \
+         Default: `new` for a work queue or an interest stream without `allow_msg_schedules`, and otherwise `old`.",
     ),
     Field::new(
         "discard_new_per_subject",
@@ -530,8 +532,16 @@ impl StreamSpec {
         self.values.get("mirror").or(self.values.get("sources")).is_some()
     }
 
+    /// Returns whether a file that omits `discard` means `new`. Every message in such a stream is unfinished work. The
+    /// server allows no schedules with that policy.
+    #[must_use]
+    pub fn discards_new_by_default(values: &FieldValues) -> bool {
+        // `limits` is omitted, so any other policy has a value.
+        values.get("retention").is_some() && values.get("allow_msg_schedules").is_none()
+    }
+
     fn parse(kind: StreamKind, table: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
-        let values = FieldValues::parse(kind.fields(), table)?;
+        let mut values = FieldValues::parse(kind.fields(), table)?;
         let config = values.to_api(kind.fields());
 
         // The values omit a flag that is `false`, so only the file shows whether it is stated.
@@ -562,6 +572,15 @@ impl StreamSpec {
             && config["num_replicas"] != 1
         {
             return Err(field.problem("must be 1 with `persist_mode: async`", "remove one of the two keys"));
+        }
+
+        // Either policy is stored, so that an export means the same. A stored spec without one has the server's default.
+        if Self::discards_new_by_default(&values) {
+            let policy = match table.get("discard") {
+                Some(_) => config["discard"].clone(),
+                None => "new".into(),
+            };
+            values.0.insert("discard".to_owned(), policy);
         }
 
         table.check_names::<ConsumerName>("consumers")?;

@@ -173,6 +173,9 @@ impl Defaults {
         if replicas != default_replicas {
             values.0.insert(REPLICAS_FIELD.to_owned(), replicas);
         }
+        if StreamSpec::discards_new_by_default(&values) {
+            values.0.entry("discard").or_insert("old".into());
+        }
         values
     }
 

@@ -41,12 +41,49 @@ fn replicas_default_to_three_where_the_forest_has_three_nodes() {
 }
 
 #[test]
+fn full_stream_refuses_new_messages_by_default_if_its_old_ones_are_unfinished_work() {
+    for (keys, discard) in [
+        ("retention: workqueue", "new"),
+        ("retention: interest", "new"),
+        ("retention: workqueue, discard: old", "old"),
+        ("retention: workqueue, allow_msg_schedules: true", "old"),
+        ("retention: limits", "old"),
+    ] {
+        let keys = format!("streams: {{ A: {{ {keys} }} }}");
+        let config = &created(&keys, 1)["A"].info.config;
+        assert_eq!(config.other["discard"], discard, "{keys}");
+
+        // Neither an export of the spec nor one of the stream changes the policy.
+        let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
+        let adopted = config::Defaults::default().declare_stream(StreamKind::Stream, "A", config);
+        for exported in [json!(spec.default_account.streams["A"]), json!(adopted)] {
+            let recreated = created(&format!("streams: {{ A: {exported} }}"), 1);
+            assert_eq!(recreated["A"].info.config.other["discard"], discard, "{exported}");
+        }
+    }
+}
+
+#[test]
+fn stored_work_queue_without_a_discard_policy_changes_only_with_the_next_file() {
+    let existing = created("streams: { A: { retention: workqueue, discard: old } }", 1);
+    let count_changes = |request: &PlanDeclarations| {
+        plan::plan(request, &existing, BTreeSet::new(), JetStreamServerLimits::default()).changes.len()
+    };
+    let from_file = request("streams: { A: { retention: workqueue } }", 1);
+    let stored = json!({"name": "grove", "streams": {"A": {"retention": "workqueue"}}});
+    let stored: ForestSpec = serde_json::from_value(stored).unwrap();
+
+    assert_eq!(count_changes(&from_file), 1);
+    assert_eq!(count_changes(&PlanDeclarations { spec: stored.into(), ..from_file }), 0);
+}
+
+#[test]
 fn retention_is_compared_with_the_one_that_a_move_has_suspended() {
-    let mut existing = created("streams: { A: { retention: interest } }", 3);
+    let mut existing = created("streams: { A: { retention: interest, discard: new } }", 3);
     existing.get_mut("A").unwrap().info.config.suspend_interest();
 
     let count_changes = |retention: &str| {
-        let request = request(&format!("streams: {{ A: {{ retention: {retention} }} }}"), 3);
+        let request = request(&format!("streams: {{ A: {{ retention: {retention}, discard: new }} }}"), 3);
         plan::plan(&request, &existing, BTreeSet::new(), JetStreamServerLimits::default()).changes.len()
     };
     assert_eq!(["interest", "limits"].map(count_changes), [0, 1]);

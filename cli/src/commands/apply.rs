@@ -52,7 +52,7 @@ pub struct ApplySpecArgs {
     /// Like --dry-run, but fail if the forest differs from the spec
     #[arg(long, conflicts_with = "dry_run")]
     pub check: bool,
-    /// Allow the removal of nodes, users, accounts, ssh keys and declared streams that the spec no longer has
+    /// Allow the removal of nodes, users, accounts, ssh keys, declared streams and protections that the spec no longer has
     #[arg(long)]
     pub prune: bool,
     /// Keep the streams, buckets and consumers that the spec no longer declares, and stop managing them

@@ -26,6 +26,17 @@ const NODE_KEYS: [&str; 6] =
 const SERVER_KEYS: [&str; 4] =
     ["hetzner.server_type", "hetzner.server_type_fallback", "hetzner.locations", "hetzner.image"];
 
+/// The keys that protect data or keep others out, so that an outdated file must not remove them unnoticed.
+const PROTECTION_KEYS: [&str; 7] = [
+    "backup.every",
+    "backup.keep",
+    "backup.recipients",
+    "backup.to",
+    "clients.local_users",
+    "notify.heartbeat_url",
+    "notify.url",
+];
+
 impl Target {
     /// Takes the users and settings from `spec`. `certificate` holds the files that `clients.certificate` names.
     ///
@@ -397,8 +408,9 @@ pub(super) fn describe_difference(
         (SpecDifferenceKind::Account, _, _) => {
             PlannedChange::new(ChangeAction::Remove, key, "with all of its streams")
         }
-        (_, before, after) => {
-            PlannedChange::new(ChangeAction::Change, key, format!("{} → {}", text(before), text(after)))
-        }
+        (_, before, after) => PlannedChange {
+            requires_prune: after.is_none() && PROTECTION_KEYS.contains(&key.as_str()),
+            ..PlannedChange::new(ChangeAction::Change, key, format!("{} → {}", text(before), text(after)))
+        },
     }
 }

@@ -228,7 +228,7 @@ impl PlanSummary {
         self.streams.get_or_insert_default().merge(effects);
     }
 
-    /// Returns the nodes and users that only `--prune` may remove.
+    /// Returns the subjects that only `--prune` may remove.
     pub(crate) fn pruned_subjects(&self) -> Vec<&str> {
         self.changes
             .iter()

@@ -141,7 +141,7 @@ fn protected_machine_refuses_only_the_plans_that_remove_it() {
 }
 
 #[test]
-fn only_the_removal_of_a_user_requires_prune() {
+fn removal_of_a_user_requires_prune_and_that_of_an_ordinary_setting_does_not() {
     let changes = changes("jetstream: { sync: 2m }\nusers: { old: {} }", "users: { new: {} }").unwrap();
     let lines: Vec<_> =
         changes.iter().map(|change| (change.subject.as_str(), change.requires_prune)).collect();
@@ -156,6 +156,31 @@ fn only_the_removal_of_a_user_requires_prune() {
         ]
     );
     assert_eq!(changes[3].detail, "2m → (default)");
+}
+
+#[test]
+fn removal_of_a_protection_requires_prune_and_a_new_value_does_not() {
+    let protected =
+        "backup: { every: 6h, keep: 72, to: 's3://b/p', access_key_id: '${A}', secret_access_key: '${B}' }
+clients: { local_users: [shop] }
+notify: { url: 'https://example.org/a', heartbeat_url: 'https://example.org/b' }";
+    let pruned = |after: &str| {
+        let changes = changes(protected, after).unwrap().into_iter();
+        Vec::from_iter(changes.filter(|change| change.requires_prune).map(|change| change.subject))
+    };
+
+    assert_eq!(
+        pruned(""),
+        [
+            "backup.every",
+            "backup.keep",
+            "backup.to",
+            "clients.local_users",
+            "notify.heartbeat_url",
+            "notify.url"
+        ]
+    );
+    assert_eq!(pruned(&protected.replace("6h", "1d").replace("org/a", "org/c")), [""; 0]);
 }
 
 #[test]

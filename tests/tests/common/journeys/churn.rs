@@ -7,6 +7,7 @@ use async_nats::jetstream::Context;
 use async_nats::jetstream::consumer::PullConsumer;
 use forest_basics::wait::Poller;
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry, retry};
+use forest_tests::cloud::cli_host::run_command;
 use forest_tests::wait::sleep_poll_intervals;
 use forest_tests::webhook::WebhookReceiver;
 use futures::StreamExt as _;
@@ -55,7 +56,7 @@ pub(super) fn applications_raise_no_alarm(journey: &mut Journey) {
     assert_eq!(webhook.summary(), [""; 0], "the agents sent false alarms");
     assert!(webhook.state().heartbeats > 0, "the agents should have reached the webhook");
     // The webhook ends with this step, which the agents would report.
-    forest.apply(traffic::DECLARATIONS).assert_exit_code(0);
+    run_command(forest.apply_command(traffic::DECLARATIONS).arg("--prune")).assert_exit_code(0);
 }
 
 /// Takes streams with the same name and changing settings through their whole lives, for [`CHURN_DURATION`].

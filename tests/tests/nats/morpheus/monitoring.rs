@@ -69,6 +69,7 @@ fn notification_urls_stay_secret_and_the_test_command_reports_a_refusal() {
 
     let applied = run_command(cli.apply_command(spec, &[]).env("CHAT", &webhook.url)).assert_exit_code(0);
     cli.apply_expecting("unchanged", spec, &[]);
+    assert!(cli.apply_error("name: grove", &[]).to_string().contains("notify.url requires --prune"));
     wait_until("a healthy forest sends a heartbeat", || (webhook.state().heartbeats > 0).then_some(()));
 
     webhook.state().refusals = 1;

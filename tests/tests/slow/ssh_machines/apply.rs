@@ -53,7 +53,7 @@ fn assert_local_users_need_a_managed_firewall(machines: &SimulatedSshMachines, n
     let apply = |clients: &str| {
         let file = machines.path("spec.yaml");
         fs::write(&file, format!("name: grove\nclients: {{ {clients} }}")).unwrap();
-        run_morpheus(machines, &format!("apply -f {} --json --yes", file.display())).json()
+        run_morpheus(machines, &format!("apply -f {} --json --yes --prune", file.display())).json()
     };
     let enforced =
         || run_morpheus(machines, "status grove --json").json()["nodes"][0]["health"]["local_users"].take();

@@ -230,7 +230,7 @@ impl BackedUpForest {
         for _ in 0..2 {
             wait_until("there is a scheduled backup", || self.record_backups().then_some(()));
         }
-        self.cli.apply_expecting("applied", SPEC, &[]);
+        self.cli.apply_expecting("applied", SPEC, &["--prune"]);
         kill_matching(&self.cli, "--scheduled");
     }
 

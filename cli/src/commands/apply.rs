@@ -76,7 +76,7 @@ pub struct ApplySpecArgs {
     /// Allow an older nats-server, provided that it can read all streams
     #[arg(long)]
     pub downgrade: bool,
-    /// Plant a local NimsForest although it accepts NATS clients from the whole network without a password
+    /// Open a webhook to everyone without a secret or a random path, or plant a local NimsForest, which needs no password
     #[arg(long)]
     pub accept_exposure: bool,
     /// Path of forest-agent for a new forest (default: next to morpheus, then in PATH)
@@ -172,6 +172,7 @@ impl ApplyOperation<'_> {
             safety: DataSafetyArgs { dry_run, accept_data_loss },
             timeout,
             binaries,
+            accept_open_webhooks: self.args.accept_exposure,
             spec_source: Some(Arc::clone(&self.source)),
         }
     }
@@ -404,6 +405,7 @@ impl ApplyOperation<'_> {
         change.executor.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
         change.set_settings(spec.clone())?;
         change.set_engine_files(&spec.engine)?;
+        change.target.edits_webhooks = true;
         if let Some(files) = spec.clients.certificate.as_ref().filter(|files| !has_local_files(files)) {
             let note =
                 format!("{} does not exist, so the forest keeps its certificate", files.cert_file.display());

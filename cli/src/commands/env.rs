@@ -74,6 +74,7 @@ impl EngineEnvArgs {
         }
 
         let mut change = Change::open(provider, id, cx, ExecutionOptions::with_dry_run(self.dry_run)).await?;
+        change.target.edits_webhooks = true;
         let Target { document, summary, tasks, .. } = &mut change.target;
         require_options_keep_secrets(document, &changes)?;
         require_known_names(document, &self.unset)?;

@@ -102,6 +102,9 @@ pub(crate) struct ExecutionOptions {
     /// The binaries and machines for nodes that are created.
     #[command(flatten)]
     pub(crate) binaries: NodeBinaryAndMachineArgs,
+    /// Whether the plan may open a webhook to everyone without a secret or a random path.
+    #[arg(skip)]
+    pub(crate) accept_open_webhooks: bool,
     /// The file that `apply` has read.
     #[arg(skip)]
     pub(crate) spec_source: Option<Arc<SpecSource>>,

@@ -127,11 +127,8 @@ pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec
 pub(crate) fn describe_unset_variables(document: &ForestDocument) -> Option<String> {
     let files = &document.engine_files;
     let lines = files.get(files.forest_yaml()?)?.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let references = lines.flat_map(|line| line.split("${").skip(1));
-    let unset: BTreeSet<&str> = references
-        .filter_map(|reference| Some(reference.split_once('}')?.0))
-        .filter(|name| !document.has_engine_variable(name))
-        .collect();
+    let unset: BTreeSet<&str> =
+        lines.flat_map(referenced_variables).filter(|name| !document.has_engine_variable(name)).collect();
     if unset.is_empty() {
         return None;
     }
@@ -141,4 +138,9 @@ pub(crate) fn describe_unset_variables(document: &ForestDocument) -> Option<Stri
          add them to engine.env or with --env",
         Vec::from_iter(unset).join(", ")
     ))
+}
+
+/// Returns the names of the variables that `text` refers to as `${NAME}`.
+pub(super) fn referenced_variables(text: &str) -> impl Iterator<Item = &str> {
+    text.split("${").skip(1).filter_map(|reference| Some(reference.split_once('}')?.0))
 }

@@ -128,7 +128,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.move_share()?;
     planner.check_majority()?;
 
-    planner.warn_of_open_webhooks();
+    planner.check_webhooks()?;
     planner.warn_of_missing_model();
     planner.note_silent_nodes();
     planner.note_leader_changes();

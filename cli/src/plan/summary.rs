@@ -190,6 +190,9 @@ pub(crate) struct PlanSummary {
     /// Whether the plan creates a forest that takes no scheduled backups.
     #[serde(skip)]
     pub(crate) plants_without_backups: bool,
+    /// The sources of forest.yaml that the plan opens to everyone without a secret or a random path.
+    #[serde(skip)]
+    pub(crate) opened_webhooks: Vec<String>,
     /// Whether a check has to wait for the confirmation, after which the plan must be made again.
     #[serde(skip)]
     pub(crate) has_deferred_checks: bool,

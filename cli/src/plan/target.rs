@@ -30,6 +30,8 @@ pub(crate) struct Target {
     pub(crate) resolves_fork: bool,
     /// Whether the command writes to the share after this plan, so that an unavailable one must move.
     pub(crate) needs_share: bool,
+    /// Whether the operator has chosen NimsForest's files, variables or ports, and can therefore be asked to correct them.
+    pub(crate) edits_webhooks: bool,
     pub(super) upgrade: Option<BinaryUpgrade>,
     pub(super) file_deployment: Option<FileDeployment>,
     /// The nodes whose engines are to restart.
@@ -57,6 +59,7 @@ impl Target {
             rolls_server_config: false,
             resolves_fork: false,
             needs_share: false,
+            edits_webhooks: false,
             upgrade: None,
             file_deployment: None,
             restarted: Vec::new(),

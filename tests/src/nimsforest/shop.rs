@@ -16,7 +16,7 @@ const SECRET: &str = "webhook-signing-key";
 
 const FOREST_YAML: &str = r#"sources:
   shop: { type: http_webhook, path: /shop, publishes: river.shop, secret: "${SHOP_SECRET}" }
-  telegram: { type: telegram, path: /telegram, publishes: river.telegram, bot_token: unused }
+  telegram: { type: telegram, path: /telegram/3f9a1c0be47d52a8b6c1d09e7f3a5b24, publishes: river.telegram, bot_token: unused }
 trees:
   shop: { watches: river.shop, publishes: payment.completed, script: body.lua }
   chat-parser: { watches: river.telegram, publishes: song.incoming, script: body.lua }
@@ -103,7 +103,10 @@ impl Webhook {
     #[must_use]
     pub fn chat(chat_id: u64, text: &str) -> Self {
         let message = json!({"message_id": 1, "chat": {"id": chat_id, "type": "private"}, "text": text});
-        Self::new("/telegram", &json!({"update_id": chat_id, "message": message}).to_string())
+        Self::new(
+            "/telegram/3f9a1c0be47d52a8b6c1d09e7f3a5b24",
+            &json!({"update_id": chat_id, "message": message}).to_string(),
+        )
     }
 
     /// Returns the value of the header `X-Signature-256`.

@@ -86,6 +86,9 @@ impl GivenFlags<'_> {
                 Some(refusal),
             );
         }
+        if let Err(refusal) = self.approve_open_webhooks(plan) {
+            add("--accept-exposure", "it opens a webhook to everyone", Some(refusal));
+        }
 
         if needs_force(plan, observed) {
             add("--force", "it removes a dead node", None);
@@ -104,6 +107,21 @@ impl GivenFlags<'_> {
 
         let message = format!("removing {} requires --prune; nothing was changed", format_name_list(&pruned));
         let next = format!("{}; otherwise add --prune", outdated_file_advice(plan));
+        Err(CliError::new(Reason::ConfirmationNeeded, message).with_next(next))
+    }
+
+    fn approve_open_webhooks(&self, plan: &Plan) -> Result<(), CliError> {
+        let sources = &plan.summary.opened_webhooks;
+        if sources.is_empty() || self.options.accept_open_webhooks {
+            return Ok(());
+        }
+
+        let message = format!(
+            "opening {} of forest.yaml to everyone requires --accept-exposure; nothing was changed",
+            format_name_list(sources)
+        );
+        let next = "protect each source as the plan's warning says, or limit the port's `from`; otherwise apply the spec \
+                    with --accept-exposure";
         Err(CliError::new(Reason::ConfirmationNeeded, message).with_next(next))
     }
 
@@ -171,6 +189,7 @@ mod tests {
             Some(DataSafetyPlan { requires_accept_data_loss: true, ..DataSafetyPlan::default() });
         plan.summary.clients =
             Some(ClientEffects { requires_accept_address_change: true, ..ClientEffects::default() });
+        plan.summary.opened_webhooks = vec!["github".to_owned()];
 
         let mut probes = [1, 2, 3].map(healthy_probe);
         kill_node(&mut probes, 2);
@@ -179,6 +198,7 @@ mod tests {
         let mut options = ExecutionOptions::default();
         options.safety.accept_data_loss = flags.contains("--accept-data-loss");
         options.clients.accept_address_change = flags.contains("--accept-address-change");
+        options.accept_open_webhooks = flags.contains("--accept-exposure");
         let source = ChangeSource::File { prune: flags.contains("--prune") };
         GivenFlags { source, options: &options, can_confirm: flags.contains("--yes") }
             .approve(&plan, &observed)
@@ -187,8 +207,11 @@ mod tests {
     #[test]
     fn refusal_names_all_missing_flags_at_once() {
         for (machines, flags) in [
-            ("a, b, d", "with --prune --accept-data-loss --accept-address-change --yes"),
-            ("a, b", "with --prune --accept-data-loss --accept-address-change --force --yes"),
+            ("a, b, d", "with --prune --accept-data-loss --accept-address-change --accept-exposure --yes"),
+            (
+                "a, b",
+                "with --prune --accept-data-loss --accept-address-change --accept-exposure --force --yes",
+            ),
         ] {
             let refusal = apply_with(machines, "").unwrap_err();
             let next = refusal.next_step().unwrap();

@@ -131,6 +131,7 @@ impl<'a> Change<'a> {
     ) -> Result<(), CliError> {
         self.add_founders(&spec)?;
         self.set_launch_options(inputs)?;
+        self.target.edits_webhooks = inputs.lost.is_none();
         if let Some(lost) = inputs.lost {
             inherit_revoked_machines(
                 &mut self.target.document,

@@ -64,7 +64,7 @@ fn plant_from_a_spec(forest: &JourneyForest, nodes: usize) -> Value {
 
     assert!(output.stdout.contains(&format!("https://{}", shop::HOSTNAME)), "{}", output.stdout);
     let warnings = output.json()["warnings"].to_string();
-    assert!(warnings.contains("source telegram") && !warnings.contains("source shop"), "{warnings}");
+    assert!(!warnings.contains("anyone can send events"), "{warnings}");
     output.json()
 }
 

@@ -11,7 +11,9 @@ use forest_core::signed_document::{ForestDocument, MemberState};
 use forest_core::streams::declared::{
     DeclarationAction, DeclarationChange, DeclarationPlan, RemovedDeclaration, require_available,
 };
-use forest_core::streams::{NIMSFOREST_STREAMS, format_name_list};
+use forest_core::streams::{
+    DataEffectKind, DataSafetyPlan, NIMSFOREST_STREAMS, PlannedDataEffect, format_name_list,
+};
 
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
@@ -185,10 +187,6 @@ impl Planner<'_> {
         }
         self.warn_of_pitfalls();
 
-        let is_resumed = self
-            .inherited
-            .iter()
-            .any(|operation| matches!(operation, Operation::Task(Task::ApplyDeclarations(_))));
         let has_subject =
             !removed.is_empty() || self.target.document.spec.declared_streams().next().is_some();
         if has_subject && self.target.is_planting() {
@@ -210,7 +208,7 @@ impl Planner<'_> {
         }
 
         let is_unknown = has_subject && (compared.is_none() || unavailable.is_some());
-        if self.plan.summary.changes.len() > known_changes || is_resumed || is_unknown {
+        if self.plan.summary.changes.len() > known_changes || self.resumes_declarations() || is_unknown {
             return Ok(DeclarationStatus::MayDiffer);
         }
         Ok(DeclarationStatus::InSync)
@@ -241,7 +239,7 @@ impl Planner<'_> {
             );
         }
 
-        self.warn_of_backups();
+        self.guard_backed_up_streams();
         if !effects.is_empty() {
             self.plan.summary.add_stream_effects(effects);
         }
@@ -264,20 +262,47 @@ impl Planner<'_> {
         }
     }
 
-    /// Warns of the streams that are created empty although a backup has them.
-    fn warn_of_backups(&mut self) {
+    fn resumes_declarations(&self) -> bool {
+        self.inherited
+            .iter()
+            .any(|operation| matches!(operation, Operation::Task(Task::ApplyDeclarations(_))))
+    }
+
+    /// Warns of the streams that are created empty although a backup has them. That is a loss for each one that the forest
+    /// should have had, unless an interrupted command has yet to create it.
+    fn guard_backed_up_streams(&mut self) {
+        let Self { target, observed, .. } = *self;
         let mut by_backup = BTreeMap::<_, Vec<_>>::new();
-        for (stream, backup) in &self.observed.backups {
+        for (stream, backup) in &observed.backups {
             by_backup.entry(backup.to_string()).or_default().push(stream.clone());
         }
+        let is_resumed = self.resumes_declarations();
+        let is_missing = |stream: &&String| {
+            !is_resumed && observed.document.spec.declared_streams().any(|old| old.stream_name() == **stream)
+        };
+
         for (backup, streams) in by_backup {
+            let to_loss = |stream: &String| PlannedDataEffect {
+                kind: DataEffectKind::Lost,
+                stream: stream.clone(),
+                consumer: None,
+                detail: format!(
+                    "it is missing, and is created empty instead of being restored from backup {backup}"
+                ),
+            };
+            let losses: Vec<_> = streams.iter().filter(is_missing).map(to_loss).collect();
             let warning = format!(
                 "{} will be created empty, although backup {backup} has a copy",
                 format_name_list(&streams)
             );
             let restore =
-                Remedy::run(self.target.document.forest.as_str(), RemedyAction::Restore { backup, streams });
+                Remedy::run(target.document.forest.as_str(), RemedyAction::Restore { backup, streams });
             self.warn(format!("{warning}; to get the messages back, first {}", restore.next));
+
+            if !losses.is_empty() {
+                self.plan.summary.add_stream_effects(&DataSafetyPlan::with_effects(losses));
+                self.plan.summary.restore_step = Some(restore.next);
+            }
         }
     }
 

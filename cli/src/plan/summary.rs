@@ -193,6 +193,9 @@ pub(crate) struct PlanSummary {
     /// The sources of forest.yaml that the plan opens to everyone without a secret or a random path.
     #[serde(skip)]
     pub(crate) opened_webhooks: Vec<String>,
+    /// The restore that would spare the plan from creating a missing stream empty.
+    #[serde(skip)]
+    pub(crate) restore_step: Option<String>,
     /// Whether a check has to wait for the confirmation, after which the plan must be made again.
     #[serde(skip)]
     pub(crate) has_deferred_checks: bool,

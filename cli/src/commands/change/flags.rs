@@ -136,10 +136,12 @@ impl GivenFlags<'_> {
             return Err(CliError::new(Reason::DataAtRisk, message)
                 .with_next("run the command again with --accept-data-loss"));
         }
-        match &plan.summary.streams {
-            Some(streams) => streams.approve(false).map_err(CliError::from),
-            None => Ok(()),
-        }
+        let Some(streams) = &plan.summary.streams else { return Ok(()) };
+        streams.approve(false).map_err(|fault| match &plan.summary.restore_step {
+            Some(step) => CliError::from(fault)
+                .with_next(format!("{step} first; to give the messages up instead, add --accept-data-loss")),
+            None => fault.into(),
+        })
     }
 }
 

@@ -189,7 +189,23 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
     cli.apply_expecting("applied", &restarted, &["--prune"]);
     client.publish_numbered("orders.new", 1);
 
+    assert_deleted_stream_with_a_backup_is_recreated_only_with_consent(&cli, &client, &restarted);
     assert_long_plans_hide_only_routine_rows(&cli);
+}
+
+fn assert_deleted_stream_with_a_backup_is_recreated_only_with_consent(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+    spec: &str,
+) {
+    cli.run_ok(&["backup", "create", "grove"]);
+    client.request("STREAM.DELETE.ORDERS", &Value::Null);
+
+    let error = cli.apply_error(spec, &[]);
+
+    assert_eq!(error["reason"], "data_at_risk", "{error:#}");
+    assert!(error["next"].as_str().unwrap().contains("backup restore grove --from"), "{error:#}");
+    cli.apply_expecting("applied", spec, &["--accept-data-loss"]);
 }
 
 #[test]

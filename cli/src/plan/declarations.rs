@@ -8,6 +8,7 @@ use forest_basics::version::NatsVersion;
 use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::rpc::{PendingChanges, PlanDeclarations};
 use forest_core::signed_document::{ForestDocument, MemberState};
+use forest_core::spec::{ForestSpec, StreamSpec};
 use forest_core::streams::declared::{
     DeclarationAction, DeclarationChange, DeclarationPlan, RemovedDeclaration, require_available,
 };
@@ -50,12 +51,42 @@ pub(crate) fn remaining_nodes(document: &ForestDocument) -> usize {
     document.membership.members.iter().filter(|member| member.state != MemberState::Leaving).count()
 }
 
+/// Refuses the streams that would begin to store a retried publish twice. Returns a warning for those that the `stored` spec
+/// has already, because they must not hold up other changes.
+fn check_duplicate_windows(stored: &ForestSpec, spec: &ForestSpec) -> Result<Option<String>, CliError> {
+    const NEXT: &str = "set `duplicate_window`, such as `2m`";
+
+    let [known, all] = [stored, spec].map(|spec| {
+        let lacking =
+            spec.declared_streams().filter(|stream| StreamSpec::lacks_duplicate_window(&stream.spec.values));
+        lacking.map(|stream| stream.key()).collect::<BTreeSet<_>>()
+    });
+    let describe = |keys: &[String]| {
+        format!(
+            "{}: with both `subjects` and `sources`, nats-server 2.15 remembers no message IDs by default, and stores a \
+             retried publish twice",
+            format_name_list(keys)
+        )
+    };
+
+    let new = Vec::from_iter(all.difference(&known).cloned());
+    if !new.is_empty() {
+        let message = format!("{}; nothing was changed", describe(&new));
+        return Err(CliError::new(Reason::DeclarationRefused, message).with_next(NEXT));
+    }
+    if all.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!("{}; {NEXT}", describe(&Vec::from_iter(all)))))
+}
+
 impl Target {
     /// Makes the servers follow the declarations of the target's spec, and deletes what the `observed` one declared besides.
     /// With `keeps_undeclared`, it deletes only the streams of removed accounts.
     ///
     /// # Errors
-    /// Fails with `not_supported` if the forest cannot have these accounts or declarations.
+    /// Fails with `not_supported` if the forest cannot have these accounts or declarations, and with `declaration_refused`
+    /// if a stream would begin to store retries twice.
     pub(crate) fn apply_declarations(
         &mut self,
         observed: &ObservedForest,
@@ -93,6 +124,8 @@ impl Target {
             let problem = format!("{} cannot be declared, because NimsForest manages that stream", own.key());
             return refuse(problem, "remove the key");
         }
+
+        self.summary.warnings.extend(check_duplicate_windows(&observed.document.spec, spec)?);
 
         // An interrupted command has already signed a spec without what it was to delete.
         let earlier = journal::resumable(&observed.document).flat_map(|operation| match operation {

@@ -211,3 +211,22 @@ fn forest_in_the_global_account_takes_streams_but_no_account() {
         assert!(declare(keys).unwrap_err().message.contains("$G"), "{keys}");
     }
 }
+
+#[test]
+fn stream_with_subjects_and_sources_needs_a_duplicate_window_unless_the_forest_has_it_already() {
+    const MIXED: &str = "subjects: [a], sources: [{ name: B }]";
+    let count_warnings = |before: &str, after: &str| {
+        let [before, after] = [before, after].map(|keys| spec(&format!("streams: {{ A: {{ {keys} }} }}")));
+        let mut observed = ModelForest::of(1).observe();
+        observed.document.spec = before;
+        let mut target = Target::new(&observed);
+        target.document.spec = after;
+        target.apply_declarations(&observed, false).map_err(|error| error.reason)?;
+        Ok(target.summary.warnings.len())
+    };
+
+    assert_eq!(count_warnings("", MIXED), Err(Reason::DeclarationRefused));
+    assert_eq!(count_warnings("", &format!("{MIXED}, duplicate_window: 2m")), Ok(0));
+    assert_eq!(count_warnings("", "sources: [{ name: B }]"), Ok(0));
+    assert_eq!(count_warnings(MIXED, MIXED), Ok(1));
+}

@@ -171,7 +171,7 @@ const STREAM_FIELDS: &[Field] = &[
         "duplicate_window",
         rule::duplicate_window,
         Duration,
-        "Time for which a `Nats-Msg-Id` is remembered. Set it if clients publish to a stream with `sources`. \
+        "Time for which a `Nats-Msg-Id` is remembered. A stream with both `subjects` and `sources` needs it. \
          Default: `2m`, or `max_age` if that is shorter; none for a mirror, or with `sources` on nats-server 2.15.",
     ),
     COMPRESSION,
@@ -530,6 +530,13 @@ impl StreamSpec {
     #[must_use]
     pub fn has_origin(&self) -> bool {
         self.values.get("mirror").or(self.values.get("sources")).is_some()
+    }
+
+    /// Returns whether the stream would store a retried publish twice. One with sources gets no duplicate window from 2.15.
+    #[must_use]
+    pub fn lacks_duplicate_window(values: &FieldValues) -> bool {
+        let has = |key| values.get(key).is_some();
+        has("subjects") && has("sources") && !has("duplicate_window")
     }
 
     /// Returns whether a file that omits `discard` means `new`. Every message in such a stream is unfinished work. The

@@ -165,6 +165,7 @@ impl Defaults {
         let default_replicas =
             StreamSpec { values: values.clone(), ..StreamSpec::default() }.default_replicas(self.nodes);
 
+        let window = values.get("duplicate_window").cloned();
         let mut values = without_defaults(values, |values| {
             let spec = &StreamSpec { values: values.clone(), ..StreamSpec::default() };
             let declared = DeclaredStream { account: "", kind, name, spec };
@@ -172,6 +173,9 @@ impl Defaults {
         });
         if replicas != default_replicas {
             values.0.insert(REPLICAS_FIELD.to_owned(), replicas);
+        }
+        if StreamSpec::lacks_duplicate_window(&values) {
+            values.0.extend(window.map(|window| ("duplicate_window".to_owned(), window)));
         }
         if StreamSpec::discards_new_by_default(&values) {
             values.0.entry("discard").or_insert("old".into());

@@ -221,3 +221,14 @@ fn origin_loses_the_messages_that_only_its_copy_reads() {
         );
     }
 }
+
+#[test]
+fn export_keeps_the_duplicate_window_of_a_stream_with_subjects_and_sources() {
+    let streams =
+        created("streams: { A: { subjects: [a], sources: [{ name: B }], duplicate_window: 2m } }", 1);
+
+    let values =
+        config::Defaults::default().declare_stream(StreamKind::Stream, "A", &streams["A"].info.config);
+
+    assert_eq!(values.get("duplicate_window"), Some(&json!("2m")));
+}

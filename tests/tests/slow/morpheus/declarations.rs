@@ -68,7 +68,7 @@ streams | fixed | placement | | {tags: [ssd]} |
 streams | harmless | republish | | {src: @, dest: out} |
 streams | interrupts clients | subject_transform | | {src: @, dest: other} |
 streams | interrupts clients | consumer_limits | | {max_ack_pending: 1000} |
-streams | loses no stored message | sources | | [{name: EMPTY}] | subjects: [@]
+streams | loses no stored message | sources | | [{name: EMPTY}] | subjects: [@], duplicate_window: 2m
 streams | fixed | mirror | | {name: EMPTY} |
 consumers | harmless | description | | a |
 consumers | harmless | metadata | | {a: b} |

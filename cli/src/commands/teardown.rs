@@ -190,12 +190,10 @@ impl KeptForRestore {
 
         // Without a home directory, this machine has no client keys.
         let keyring = ClientCredentialStore::for_forest(id, cx.env).ok();
-        // A restore brings the users back, but no backup holds their private keys. With a built-in share, the
-        // backups may be in any directory.
-        let has_user_keys = (has_backups || bucket.is_some() || provider.registry_client().is_built_in())
-            && keyring.is_some_and(|keyring| !keyring.users().is_empty());
+        // A restore brings the users back, but no backup holds their private keys. The backups may be in any directory.
+        let has_user_keys = keyring.is_some_and(|keyring| !keyring.users().is_empty());
 
-        // The backups of a remote forest may be in any directory too, and a binary is no secret.
+        // The backups of a remote forest may be in any directory, and its binaries may be nowhere else.
         let may_be_recreated = has_backups || bucket.is_some() || !provider.is_local();
         let binaries = if may_be_recreated { provider.cache_nimsforest(record) } else { Vec::new() };
 

@@ -243,6 +243,20 @@ fn repair_reports_only_warnings_that_last_and_gives_no_advice_on_the_load() {
 }
 
 #[test]
+fn teardown_keeps_the_keys_of_users_because_a_backup_may_be_in_any_directory() {
+    let home = TempHome::new();
+    home.run_plant(&["--name", "grove"]).assert_exit_code(0);
+    let keys = home.path().join(".config/morpheus/clients/grove");
+    std::fs::create_dir_all(&keys).unwrap();
+    std::fs::write(keys.join("shop.nk"), "seed").unwrap();
+
+    let teardown = home.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+
+    assert_eq!(std::fs::read_to_string(keys.join("shop.nk")).unwrap(), "seed");
+    assert!(teardown.stdout.contains("its users' keys stay on this machine"), "{teardown:?}");
+}
+
+#[test]
 fn teardown_stops_a_nats_server_that_outlived_its_killed_agent() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);

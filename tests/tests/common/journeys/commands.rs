@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::agreement::{Expectation, Journey};
 use super::deploy::engine_pids;
-use super::faults::{add_messages, copy_dir};
+use super::faults::add_messages;
 use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use super::unchanged::assert_no_change_requests;
 use crate::common::backup::{add_large_messages, flip_bit};
@@ -278,10 +278,7 @@ pub(super) fn back_up_only_outside_the_forest(journey: &mut Journey) {
 pub(super) fn recreate_from_a_directory(journey: &mut Journey) {
     let forest = &journey.forest;
     forest.run_ok("backup create grove --to ./backups");
-    // No backup holds the users' private keys, and teardown knows of no backup to keep them for.
-    copy_dir(&forest.config_dir(), &forest.home().join("kept-config"));
     forest.run_ok("teardown grove --data");
-    copy_dir(&forest.home().join("kept-config/."), &forest.config_dir());
     forest.run_ok(&format!(
         "backup restore grove --from ./backups --agent-binary {} --engine-binary {} --timeout 5m",
         stripped_agent_binary().display(),

@@ -153,6 +153,9 @@ pub struct NodeBinaryAndMachineArgs {
     /// Whether the engine or the standby server comes from a spec whose plan is not confirmed, and therefore must not run.
     #[arg(skip)]
     pub has_unconfirmed_servers: bool,
+    /// Whether the nodes get stores or a backup that an older nats-server may have written, so that any supported one will do.
+    #[arg(skip)]
+    pub has_existing_data: bool,
     /// The release of nats-server that a spec asks for, instead of a path.
     #[arg(skip)]
     pub engine_version: Option<NatsVersion>,

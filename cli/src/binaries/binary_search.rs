@@ -15,6 +15,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use forest_basics::reason::Reason;
+use forest_core::nats::quirks::has_known_data_losses;
 
 use crate::binaries::{elf, server_version};
 use crate::error::CliError;
@@ -116,6 +117,31 @@ pub(crate) async fn search_local_binary(
     };
     let next = format!("{installation}, or pass its path with {option}{spec_key}");
     Err(not_found.with_next(next))
+}
+
+/// Returns the first of the [`candidate_paths`] for nats-server that suits the nodes and has no known data losses.
+/// `are_nodes_local` says whether the nodes run on this machine.
+pub(crate) async fn search_safe_server(
+    architecture: &str,
+    are_nodes_local: bool,
+    env: &EnvironmentVariables,
+) -> Option<PathBuf> {
+    for path in candidate_paths("nats-server", architecture, env) {
+        let is_safe = if are_nodes_local {
+            // The caller reports a binary that prints no version.
+            !server_version::query_binary_version(&path).await.is_some_and(has_known_data_losses)
+        } else {
+            std::fs::read(&path).is_ok_and(|contents| {
+                elf::parse_requirements(&contents)
+                    .is_ok_and(|found| found.architecture.name() == architecture)
+                    && !server_version::has_known_data_losses_in(&contents)
+            })
+        };
+        if is_safe {
+            return Some(path);
+        }
+    }
+    None
 }
 
 fn missing_binary_error(name: &str, architecture: &str, rejected: &[String]) -> CliError {

@@ -9,7 +9,9 @@ use forest_basics::reason::Reason;
 use url::Url;
 
 use crate::args;
-use crate::binaries::binary_search::{candidate_paths, search_binary, search_local_binary};
+use crate::binaries::binary_search::{
+    candidate_paths, search_binary, search_local_binary, search_safe_server,
+};
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::elf::{self, CpuArchitecture};
 use crate::binaries::engine_binary::{self, StandbyServerRequirement, read_binary};
@@ -287,6 +289,28 @@ async fn search(
     }
 }
 
+/// Returns the installed nats-server for a forest whose operator has named none.
+async fn search_server(
+    args: &args::NodeBinaryAndMachineArgs,
+    platform: &TargetPlatform,
+    downloader: NatsServerDownloader<'_>,
+) -> Result<PathBuf, CliError> {
+    let supported = search(NodeBinaryKind::Engine(EngineKind::NatsServer), platform, downloader).await?;
+    if args.has_existing_data {
+        return Ok(supported);
+    }
+
+    search_safe_server(platform.architecture.name(), platform.is_local, downloader.env).await.ok_or_else(|| {
+        let message = format!(
+            "{} is older than nats-server {}, and can lose data in ways that newer versions do not",
+            supported.display(),
+            nats_release::DEFAULT_VERSION.minor()
+        );
+        let next = "put a current release in PATH, or name that file with --engine-binary (engine.binary in a spec)";
+        CliError::new(Reason::BinaryMissing, message).with_next(next)
+    })
+}
+
 async fn find_engine(
     kind: EngineKind,
     args: &args::NodeBinaryAndMachineArgs,
@@ -308,12 +332,14 @@ async fn find_engine(
         (None, Some(BinaryLocation::File(path))) => {
             NatsServerDownloadOutcome::Cached(resolve_file(path, role)?)
         }
-        (None, None) if kind == EngineKind::NatsServer => match search(role, platform, downloader).await {
-            Ok(path) => NatsServerDownloadOutcome::Cached(path),
-            Err(not_found) => {
-                downloader.obtain(nats_release::DEFAULT_VERSION, architecture, not_found).await?
+        (None, None) if kind == EngineKind::NatsServer => {
+            match search_server(args, platform, downloader).await {
+                Ok(path) => NatsServerDownloadOutcome::Cached(path),
+                Err(not_found) => {
+                    downloader.obtain(nats_release::DEFAULT_VERSION, architecture, not_found).await?
+                }
             }
-        },
+        }
         (None, None) => {
             let message = "engine.kind is nimsforest but no binary is configured";
             let next = "set engine.binary, or pass --forest-binary";

@@ -60,7 +60,11 @@ impl BinarySelection<'_> {
             None if is_planted && !names_all && !self.platform.is_local => {
                 return Err(unsigned_binaries_error(record));
             }
-            None => NodeBinarySet::find(args, self.config, self.platform.clone(), self.downloader).await?,
+            None => {
+                let has_existing_data = args.has_existing_data || is_planted;
+                let args = NodeBinaryAndMachineArgs { has_existing_data, ..args.clone() };
+                NodeBinarySet::find(&args, self.config, self.platform.clone(), self.downloader).await?
+            }
         };
 
         let engine = set.local_engine(&cache);

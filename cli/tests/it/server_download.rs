@@ -169,10 +169,15 @@ fn dry_run_announces_the_nats_server_download_but_sends_no_request() {
 }
 
 #[test]
-fn supported_nats_server_in_path_is_used_without_a_download() {
+fn nats_server_in_path_is_used_without_a_download_unless_it_has_known_data_losses() {
     let fixture = NatsServerDownloadFixture::new();
     fixture.add_to_path("nats-server", "echo nats-server: v2.12.0");
+    let refused = run_command(&mut fixture.plant_command(&[])).assert_exit_code(1);
+    for expected in ["can lose data", "--engine-binary", "--yes"] {
+        assert!(refused.stderr.contains(expected), "{refused:?}");
+    }
 
+    fixture.add_to_path("nats-server", "echo nats-server: v2.15.0");
     run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
 
     assert_eq!(fixture.releases.request_count(), 0);

@@ -91,6 +91,14 @@ impl LocalForestCliFixture {
         if std::fs::create_dir(&bin).is_ok() {
             std::os::unix::fs::symlink(&self.engine, bin.join("nats-server")).unwrap();
         }
+        // morpheus takes an older server only if it is named.
+        let config = self.state.path().join("config/morpheus/config.yaml");
+        if self.engine != nats::server() && !config.exists() {
+            std::fs::create_dir_all(config.with_file_name("")).unwrap();
+            let text = format!("engine:\n  kind: nats-server\n  binary: {}\n", self.engine.display());
+            std::fs::write(&config, text).unwrap();
+            std::fs::set_permissions(&config, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+        }
         let mut command = self.command(&["apply", "--timeout", "5m"]);
         command.arg("-f").arg(file).args(flags).env("PATH", format!("{}:/usr/bin:/bin", bin.display()));
         command

@@ -114,8 +114,13 @@ fn outdated_nats_server_for_another_cpu_architecture_is_refused_without_running_
             "{err}"
         );
     }
-    find_with("v2.12.0", "").unwrap();
-    find_with("(devel)", r#"json:"allow_atomic,omitempty""#).unwrap();
+    for (version, struct_tag) in [("v2.12.0", ""), ("(devel)", r#"json:"allow_atomic,omitempty""#)] {
+        let err = find_with(version, struct_tag).unwrap_err();
+        assert!(
+            err.message.contains("can lose data"),
+            "a supported server should only need to be named: {err}"
+        );
+    }
 }
 
 #[test]
@@ -219,6 +224,27 @@ fn nats_server_download_for_the_quorum_witness_has_the_minor_version_nimsforest_
     let err = find(&dir, &engine, CpuArchitecture::X86).unwrap_err();
 
     assert!(err.next_step().unwrap().contains("releases/download/v2.12."), "{err}");
+}
+
+#[test]
+fn older_nats_server_for_remote_nodes_is_used_only_if_it_is_named() {
+    let unversioned = "path\tgithub.com/nats-io/nats-server/v2 json:\"allow_atomic";
+    for (contents, is_used) in [
+        ("mod\tgithub.com/nats-io/nats-server/v2\tv2.12.8\t", false),
+        ("mod\tgithub.com/nats-io/nats-server/v2\tv2.15.1\t", true),
+        (unversioned, false),
+        (&format!("{unversioned} $JS.API.META.RESCUE"), true),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        write_executable(&dir, "forest-agent", X86);
+        let binary = Some(BinaryLocation::File(write_executable_with(&dir, "nats-server", contents)));
+        let named = EngineBinarySelectionConfig { binary, kind: None };
+
+        let [found, named] = [EngineBinarySelectionConfig::default(), named]
+            .map(|engine| find(&dir, &engine, CpuArchitecture::X86).is_ok());
+
+        assert_eq!((found, named), (is_used, true), "{contents}");
+    }
 }
 
 #[test]

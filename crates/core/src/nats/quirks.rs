@@ -25,6 +25,13 @@ pub fn needs_client_gate(version: NatsVersion) -> bool {
     (MIN_SUPPORTED_VERSION..VERSION_2_15).contains(&version)
 }
 
+/// Returns whether a server of this version can lose data in ways that 2.15 does not, so that an operator must ask for it.
+/// docs/reference/limits.md lists them.
+#[must_use]
+pub fn has_known_data_losses(version: NatsVersion) -> bool {
+    version < VERSION_2_15
+}
+
 /// Returns whether a server of this version treats a restored stream as a new one, so that a stream that sources from
 /// it reads all of it again.
 #[must_use]

@@ -110,6 +110,7 @@ pub(super) async fn recreate_if_lost(
         spec.engine.version = None;
     }
     binaries.engine_version = spec.engine.version;
+    binaries.has_existing_data = true;
 
     let options =
         ExecutionOptions { binaries, timeout: recreate.timeout, ..ExecutionOptions::with_dry_run(*dry_run) };

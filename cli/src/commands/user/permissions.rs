@@ -104,8 +104,8 @@ impl UserSpecArgs {
     /// Returns the user that results from applying the flags to `current`, which is `None` for a new user.
     ///
     /// # Errors
-    /// A usage error if a flag would have no effect because an unrestricted user keeps its publish permission, or if the
-    /// flags would move an existing user into or out of the system account.
+    /// A usage error if the flags limit an unrestricted user without naming both directions, or would move an existing user
+    /// into or out of the system account.
     pub(super) fn apply(&self, current: Option<&UserSpec>) -> Result<UserSpec, CliError> {
         let has_grants = self.has_grants();
         let changes_account =
@@ -139,15 +139,15 @@ impl GrantArgs {
         let changes_publish = self.no_publish || !self.publish.is_empty();
         let changes_subscribe = self.no_subscribe || !self.subscribe.is_empty();
         if user.unrestricted {
-            if !changes_publish && !changes_subscribe {
-                let message =
-                    "these flags have no effect on an unrestricted user, which may publish to every subject";
-                let next = "add --publish SUBJECT or --no-publish";
+            // An open direction would defeat the limit, and a closed one would cut the user's clients off.
+            if !changes_publish || !changes_subscribe {
+                let message = "limiting an unrestricted user needs both what it may publish and what it may subscribe \
+                    to; nothing was changed";
+                let next =
+                    "pass --publish SUBJECT or --no-publish, and also --subscribe SUBJECT or --no-subscribe";
                 return Err(CliError::usage(message).with_next(next));
             }
-            // A direction that the flags do not name stays open, so that the user's clients keep working.
-            let all = subject_rules(&[">"], &[]);
-            (user.unrestricted, user.publish, user.subscribe) = (false, all.clone(), all);
+            user.unrestricted = false;
         }
 
         let buckets = |grants: &[(String, BucketAccess)]| grants.iter().cloned().collect();

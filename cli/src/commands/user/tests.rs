@@ -115,11 +115,11 @@ fn user_add_flag_changes_only_its_own_list_of_a_limited_user() {
 }
 
 #[test]
-fn limiting_publish_of_an_unrestricted_user_leaves_subscribe_open_and_vice_versa() {
+fn unrestricted_user_is_limited_to_what_both_directions_name() {
     for (flags, expected) in [
         ("", UNRESTRICTED),
-        ("--publish a", "publish a; subscribe >"),
-        ("--subscribe a", "publish >; subscribe a"),
+        ("--publish a --subscribe >", "publish a; subscribe >"),
+        ("--subscribe a --no-publish", "subscribe a"),
         ("--publish a --no-subscribe --no-respond", "publish a"),
     ] {
         assert_eq!(permissions_after(&["--unrestricted", flags]), expected, "{flags}");
@@ -127,8 +127,8 @@ fn limiting_publish_of_an_unrestricted_user_leaves_subscribe_open_and_vice_versa
 }
 
 #[test]
-fn user_add_rejects_flags_that_have_no_effect_on_an_unrestricted_user() {
-    for flags in ["--no-respond", "--kv config=read"] {
+fn user_add_refuses_to_limit_an_unrestricted_user_without_both_directions() {
+    for flags in ["--no-respond", "--kv config=read", "--publish a", "--subscribe a", "--no-publish"] {
         assert_eq!(user_after(&["--unrestricted", flags]).unwrap_err().reason, Reason::Usage);
     }
 }

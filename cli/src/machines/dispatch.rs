@@ -183,7 +183,8 @@ pub(crate) async fn open_forest(
             && record.network.is_some()
         {
             let running = record.members.iter().find(|node| local.is_agent_running(id, node));
-            let server = running.and_then(|node| record.address(node)).map(|ip| (ip, 4222).into());
+            let node = running.or(record.members.first());
+            let server = node.and_then(|node| record.address(node)).map(|ip| (ip, 4222).into());
             cx.ui.set_forest_reach(ForestReach::Local(server));
             let may_be_down = record.status == ForestLifecycleStatus::Active && running.is_none();
             let shutdown = if may_be_down { local.detect_shutdown(id) } else { None };

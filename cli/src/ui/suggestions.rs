@@ -2,9 +2,11 @@
 //! work when they are pasted. [`forest_core::diagnosis::suggested_command`] describes how a message marks them.
 
 use std::io::{self, IsTerminal as _};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::path::Path;
 
+use forest_basics::binary::Sha256;
 use forest_basics::build::link_docs;
 use forest_core::diagnosis::suggested_command::{
     AdaptedCommand, adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, quote_if_needed,
@@ -16,11 +18,13 @@ use crate::host::environment::EnvironmentVariables;
 
 /// The keys of JSON output whose values are sentences for the operator.
 const MESSAGE_KEYS: [&str; 2] = ["message", "next"];
+/// The local ports that are suggested for tunnels. They are below the ephemeral range.
+const TUNNEL_PORTS: Range<u16> = 14000..30000;
 
 /// How the operator reaches the nodes of a forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ForestReach {
-    /// The nodes run on this machine. The address is the client port of a running node, if there is one.
+    /// The nodes run on this machine. The address is the client port of a node, and of a running one if there is any.
     Local(Option<SocketAddr>),
     /// morpheus logs in to the nodes with ssh.
     Remote,
@@ -95,22 +99,36 @@ impl SuggestionContext {
 
     fn adapt_to_provider(&self, line: &str) -> Option<AdaptedCommand> {
         let forest = self.forest.as_deref()?;
-        let with_remark =
-            |remark: String| Some(AdaptedCommand { line: line.to_owned(), remark: Some(remark) });
         let words: Vec<&str> = line.split(' ').collect();
         match (words.as_slice(), self.reach?) {
-            // By default, `nats` connects to 127.0.0.1:4222. A selected context would demand TLS of the local port.
-            (["nats", "stream" | "consumer", ..], reach) => match reach {
-                ForestReach::Local(server) => {
-                    Some(format!("{line} --no-context --server {}", server?).into())
-                }
-                ForestReach::Remote => with_remark(format!("(while `morpheus connect {forest}` runs)")),
-                ForestReach::Unmanaged => with_remark("on a node".to_owned()),
-            },
+            // By default, `nats` follows the selected context, which may be that of another forest.
+            (["nats", "stream" | "consumer", ..], reach) => {
+                let (server, remark) = match reach {
+                    ForestReach::Local(server) => (server?, None),
+                    ForestReach::Remote => {
+                        let port = tunnel_port(forest);
+                        let remark = format!("(while `morpheus connect {forest} --port {port}` runs)");
+                        ((Ipv4Addr::LOCALHOST, port).into(), Some(remark))
+                    }
+                    ForestReach::Unmanaged => {
+                        ((Ipv4Addr::LOCALHOST, 4222).into(), Some(format!("on a running node of {forest}")))
+                    }
+                };
+                Some(AdaptedCommand { line: format!("{line} --no-context --server {server}"), remark })
+            }
+            (["nats", "--context", "CONTEXT", ..], _) => {
+                Some(line.replacen("CONTEXT", &format!("{forest}.USER"), 1).into())
+            }
             (_, ForestReach::Unmanaged) => equivalent_for_unmanaged_forest(line, forest),
             _ => None,
         }
     }
+}
+
+/// Returns the local port for a tunnel to `forest`. On the default port, a command could reach the tunnel to another forest.
+fn tunnel_port(forest: &str) -> u16 {
+    let hash = u16::from_str_radix(&Sha256::digest(forest).hex_prefix(2), 16).unwrap_or_default();
+    TUNNEL_PORTS.start + hash % (TUNNEL_PORTS.end - TUNNEL_PORTS.start)
 }
 
 #[cfg(test)]
@@ -153,8 +171,23 @@ mod tests {
         let local = ForestReach::Local("127.1.1.1:4222".parse().ok());
         assert_eq!(adapt(local), "run `nats stream info A --no-context --server 127.1.1.1:4222`");
         assert_eq!(
-            adapt(ForestReach::Remote),
-            "run `nats stream info A` (while `morpheus connect grove` runs)"
+            adapt(ForestReach::Unmanaged),
+            "run `nats stream info A --no-context --server 127.0.0.1:4222` on a running node of grove"
         );
+        let port = tunnel_port("grove");
+        assert_eq!(
+            adapt(ForestReach::Remote),
+            format!(
+                "run `nats stream info A --no-context --server 127.0.0.1:{port}` \
+                 (while `morpheus connect grove --port {port}` runs)"
+            )
+        );
+        assert_ne!(port, tunnel_port("staging"));
+    }
+
+    #[test]
+    fn nats_command_for_an_account_names_a_context_of_the_forest() {
+        let adapted = context(ForestReach::Remote).adapt("run `nats --context CONTEXT stream info A`");
+        assert_eq!(adapted, "run `nats --context grove.USER stream info A`");
     }
 }

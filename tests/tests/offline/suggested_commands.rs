@@ -75,6 +75,7 @@ fn sample_argument(word: &str) -> String {
         "{flags}" => "--leave-behind=ORDERS".to_owned(),
         "{newest_version}" | "{next_version}" => "2.15.1".to_owned(),
         "{count}" => "2".to_owned(),
+        "{port}" => "14222".to_owned(),
         "{option}" => "--engine-binary".to_owned(),
         "{forest}/latest" => "grove/latest".to_owned(),
         "FOREST" | "NEW" | "NODE" | "NAME" => "grove".to_owned(),

@@ -145,6 +145,9 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         |command: &str, options: &[&str]| [&["forest-agent", command][..], options].concat().join(" ");
     let (command, place) = match *arguments.as_slice() {
         ["connect", _] => return Some("ssh -N -L 4222:127.0.0.1:4222 USER@HOST".to_owned().into()),
+        ["connect", _, "--port", port] => {
+            return Some(format!("ssh -N -L {port}:127.0.0.1:4222 USER@HOST").into());
+        }
         ["node", "repair", ..] => ("systemctl start forest-agent".to_owned(), "the affected node"),
         ["logs", _] => ("journalctl -u forest-agent".to_owned(), "the affected node"),
         ["logs", _, node] => ("journalctl -u forest-agent".to_owned(), node),

@@ -96,7 +96,7 @@ fn only_the_consumer_of_a_clean_mqtt_session_is_to_be_deleted_after_a_crash() {
 
     let finding = wait_for_finding(&cli, "mqtt_consumer_orphaned");
     let command = find_commands(finding["next"].as_str().unwrap())[0].line;
-    let orphan = command.strip_prefix("nats --context CONTEXT consumer rm '$MQTT_msgs' ").expect(command);
+    let orphan = command.strip_prefix("nats --context grove.USER consumer rm '$MQTT_msgs' ").expect(command);
     client.request(&format!("CONSUMER.DELETE.$MQTT_msgs.{orphan}"), &Value::Null);
     cli.run_ok(&["doctor", "grove"]);
 

@@ -25,6 +25,17 @@ fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
     assert_generated("docs/reference/health.md", &expected, "reason_code_table");
 }
 
+/// The forest's CA may sign for any name, and every node can issue certificates below it.
+#[test]
+fn no_guide_makes_a_whole_process_trust_the_ca_of_a_forest() {
+    for file in files().iter().filter(|file| file.starts_with("docs/guides/")) {
+        let text = read(file);
+        for assignment in ["SSL_CERT_FILE=", "NODE_EXTRA_CA_CERTS="] {
+            assert!(!text.contains(assignment), "{file} has {assignment}");
+        }
+    }
+}
+
 #[test]
 fn relative_links_and_anchors_in_the_docs_resolve() {
     let mut broken = Vec::new();

@@ -28,10 +28,10 @@ use crate::node::nimsforest::drain::NimsforestDrainHandle;
 use crate::node::nimsforest::relay::HeldMessageRelayHandle;
 use crate::node::{ClientProxyTarget, NodeStatus, ObservedNodeState};
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::nimsforest::forest_yaml::BUILT_IN_SUBJECTS;
 use crate::servers::engine::nimsforest::stream_names::{
     HELD, HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS,
 };
-use crate::servers::engine::nimsforest::watched_subjects::BUILT_IN_SUBJECTS;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Interval between checks of `HELD` while it announces no message.

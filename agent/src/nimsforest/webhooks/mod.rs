@@ -54,7 +54,7 @@ use crate::health::{self, AcceptedConnection, ConnTimeouts};
 use crate::node::nimsforest::startup::parse_go_listen_address;
 use crate::node::nimsforest::webhooks::{StoredWebhookFaults, WebhookHandle};
 use crate::node::{NodeStatus, ObservedNodeState};
-use crate::servers::engine::nimsforest::watched_subjects::{DEFAULT_CONFIG_PATHS, read_forest_yaml};
+use crate::servers::engine::nimsforest::forest_yaml::{DEFAULT_CONFIG_PATHS, read_forest_yaml};
 use crate::servers::engine::{EngineProperties, launch_options};
 use crate::tls_proxy;
 

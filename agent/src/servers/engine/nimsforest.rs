@@ -6,12 +6,12 @@
 //! entries that would crash NimsForest.
 
 pub mod client_port;
+pub mod forest_yaml;
 pub mod log_patterns;
 pub mod logged_work;
 pub mod random_port;
 pub mod standby;
 pub mod stream_names;
-pub mod watched_subjects;
 
 use std::fs::File;
 use std::io::BufReader;

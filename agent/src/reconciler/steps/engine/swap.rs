@@ -30,7 +30,7 @@ use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::reconciler::steps::ReconcileDecision;
 use crate::servers::engine::files;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
-use crate::servers::engine::nimsforest::watched_subjects::watched_subjects;
+use crate::servers::engine::nimsforest::forest_yaml::watched_subjects;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not

@@ -8,21 +8,22 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
-use async_nats::{HeaderMap, Message, SubscribeError, Subscriber};
+use async_nats::{HeaderMap, Message, SubscribeError};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use futures::StreamExt;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::time::MissedTickBehavior;
 
+use super::goroutines::{self, Dispatcher, Goroutines};
 use super::library::{EmulatedGoClientError, EmulatedGoJetStreamClient};
 use super::{log, print_line};
 
 const PAYMENT_LEAF: &str = "payment.completed";
 const BEAT_LEAF: &str = "dance.beat";
 /// The subjects that NimsForest's message handlers (nims) subscribe to.
-const LEAF_SUBJECTS: [&str; 3] = [PAYMENT_LEAF, "data.received", "general.>"];
+const LEAF_SUBJECTS: [&str; 6] =
+    [PAYMENT_LEAF, "payment.failed", "data.received", "status.update", "notification.required", "general.>"];
 /// NimsForest publishes [`BEAT_LEAF`] 90 times per second for as long as it runs.
 const BEAT_INTERVAL: Duration = Duration::from_micros(11_111);
 
@@ -35,6 +36,8 @@ pub(super) enum EmulatedTreeKind {
     General,
     /// A tree from `forest.yaml`. It publishes the payload on this subject, with the fields that its script sets.
     Configured(String, Vec<(String, Value)>),
+    /// A tree from `forest.yaml` whose script ends the process at a payload with the field `exit`, and publishes the others.
+    Exiting(String),
     /// A tree from `forest.yaml` that publishes the body of a webhook on this subject.
     WebhookBody(String),
 }
@@ -43,13 +46,19 @@ pub(super) enum EmulatedTreeKind {
 #[derive(Debug, Clone)]
 pub(super) struct FakeNimsforestApplication {
     library: EmulatedGoJetStreamClient,
+    goroutines: Goroutines,
 }
 
 impl FakeNimsforestApplication {
     /// Starts all components of the fake NimsForest except those configured in `forest.yaml`. An error holds the line
     /// that the real NimsForest would log before exiting.
-    pub(super) async fn start(library: EmulatedGoJetStreamClient) -> anyhow::Result<Self> {
-        let app = Self { library };
+    pub(super) async fn start(
+        library: EmulatedGoJetStreamClient,
+        goroutines: Goroutines,
+    ) -> anyhow::Result<Self> {
+        // The client has one subscription for all replies.
+        goroutines.add();
+        let app = Self { library, goroutines };
         tokio::task::spawn(app.clone().publish_beats());
         for (component, config) in
             [("river", river_config()), ("humus", humus_config()), ("soil", soil_config())]
@@ -113,7 +122,8 @@ impl FakeNimsforestApplication {
         kind: EmulatedTreeKind,
     ) -> Result<(), EmulatedGoClientError> {
         let name = format!("observer-{}", Timestamp::now().as_nanosecond());
-        let (mut messages, backlog) = self.library.bind_consumer(&name, pattern).await?;
+        let (messages, backlog) = self.library.bind_consumer(&name, pattern).await?;
+        let mut messages = self.goroutines.dispatch(&self.library.client, messages, goroutines::TREE);
         log(&format!("[River] Observing pattern: {pattern}"));
         for _ in 0..backlog {
             let next = tokio::time::timeout(self.library.request_timeout, messages.next());
@@ -164,6 +174,9 @@ impl FakeNimsforestApplication {
                 }
                 self.publish_leaf(subject, "tree", &output).await;
             }
+            #[expect(clippy::disallowed_methods, reason = "NimsForest exits as abruptly")]
+            (EmulatedTreeKind::Exiting(_), _) if payload["exit"] == true => std::process::exit(1),
+            (EmulatedTreeKind::Exiting(subject), _) => self.publish_leaf(subject, "tree", payload).await,
             (EmulatedTreeKind::WebhookBody(subject), _) => {
                 self.publish_leaf(subject, "tree", &payload["body"]).await;
             }
@@ -188,11 +201,15 @@ impl FakeNimsforestApplication {
         }
     }
 
-    /// Subscribes to the leaves on `subject`. They wait in memory until they are read.
-    pub(super) async fn catch_leaves(&self, subject: &str) -> Result<Subscriber, SubscribeError> {
+    /// Subscribes to the leaves on `subject`, for the handler `function`. They wait in memory until they are read.
+    pub(super) async fn catch_leaves(
+        &self,
+        subject: &str,
+        function: &'static str,
+    ) -> Result<Dispatcher, SubscribeError> {
         let leaves = self.library.client.subscribe(subject.to_owned()).await?;
         log(&format!("[Wind] Catching leaves on subject: {subject}"));
-        Ok(leaves)
+        Ok(self.goroutines.dispatch(&self.library.client, leaves, function))
     }
 
     async fn reply(&self, message: &Message, body: &'static str) {
@@ -205,7 +222,7 @@ impl FakeNimsforestApplication {
     /// leaves wait in its memory. A leaf whose write fails is lost.
     async fn start_nims(&self) -> Result<(), SubscribeError> {
         for subject in LEAF_SUBJECTS {
-            let mut leaves = self.catch_leaves(subject).await?;
+            let mut leaves = self.catch_leaves(subject, goroutines::BUILT_IN_NIM).await?;
             let app = self.clone();
             tokio::task::spawn(async move {
                 while let Some(message) = leaves.next().await {
@@ -213,7 +230,10 @@ impl FakeNimsforestApplication {
                     if !(leaf["source"].is_string() && leaf["ts"].is_string()) {
                         log(&format!("[Wind] Received invalid leaf from subject {}", message.subject));
                     } else if let Err(err) = app.run_nim(subject, &leaf["data"]).await {
-                        log(&format!("[Nim] Error handling {}: {err}", message.subject));
+                        log(&format!(
+                            "[AfterSalesNim] Error handling {}: failed to publish compost: {err}",
+                            message.subject
+                        ));
                     }
                 }
             });
@@ -252,7 +272,8 @@ impl FakeNimsforestApplication {
     /// Starts NimsForest's decomposer, which copies the stream HUMUS into the KV bucket SOIL. Its consumer can be bound
     /// only once, so a second NimsForest fails here.
     async fn start_decomposer(&self) -> Result<(), EmulatedGoClientError> {
-        let (mut composts, _) = self.library.bind_consumer("decomposer", "humus.>").await?;
+        let (composts, _) = self.library.bind_consumer("decomposer", "humus.>").await?;
+        let mut composts = self.goroutines.dispatch(&self.library.client, composts, goroutines::DECOMPOSER);
         let app = self.clone();
         tokio::task::spawn(async move {
             while let Some(message) = composts.next().await {

@@ -1,7 +1,7 @@
 //! Emulates the nims, the treehouses and the Telegram songbirds of `forest.yaml`, with [`FakeAnthropic`] as the AI service.
 //!
-//! Each handles one leaf at a time from a queue in memory, and writes nothing to HUMUS, so only the log shows that it is
-//! busy. A sent reply is recorded in the event log. These words in a message's text decide how long it takes:
+//! Each handles one leaf at a time from a queue in memory, and writes nothing to HUMUS. A sent
+//! reply is recorded in the event log. These words in a message's text decide how long it takes:
 //!
 //! | Word | Effect |
 //! | --- | --- |
@@ -12,13 +12,12 @@
 use std::time::Duration;
 
 use async_nats::SubscribeError;
-use futures::StreamExt as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::application::FakeNimsforestApplication;
-use super::log;
 use super::record::NimsforestEventLogWriter;
+use super::{goroutines, log};
 use crate::anthropic::{FakeAnthropic, RETIRED_MODEL};
 
 /// The time that a call of the AI service or of Telegram takes, unless the message sets another.
@@ -56,7 +55,7 @@ pub(super) async fn start_nim(
     name: &str,
     config: &NimConfig,
 ) -> Result<(), SubscribeError> {
-    let mut leaves = application.catch_leaves(&config.subscribes).await?;
+    let mut leaves = application.catch_leaves(&config.subscribes, goroutines::NIM).await?;
     log(&format!(
         "[Nim:{name}] Started - subscribes: {}, publishes: {}",
         config.subscribes, config.publishes
@@ -115,7 +114,7 @@ pub(super) async fn start_treehouse(
     config: &TreehouseConfig,
 ) -> Result<(), SubscribeError> {
     let TreehouseConfig { subscribes, publishes, .. } = config.clone();
-    let mut leaves = application.catch_leaves(&subscribes).await?;
+    let mut leaves = application.catch_leaves(&subscribes, goroutines::TREEHOUSE).await?;
 
     let application = application.clone();
     let name = name.to_owned();
@@ -142,7 +141,7 @@ pub(super) async fn start_songbird(
     config: &SongbirdConfig,
     event_log: &NimsforestEventLogWriter,
 ) -> Result<(), SubscribeError> {
-    let mut leaves = application.catch_leaves(&config.listens).await?;
+    let mut leaves = application.catch_leaves(&config.listens, goroutines::SONGBIRD).await?;
     log(&format!("[TelegramSongbird] Started: {name} (listening: {})", config.listens));
 
     let name = name.to_owned();

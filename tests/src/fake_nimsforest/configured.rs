@@ -188,13 +188,17 @@ async fn start_subscribers(
 }
 
 /// Reads the Lua script of a tree that publishes on `subject`. The fake has no interpreter. It knows the lines
-/// `input.NAME = NUMBER` and `return input.body`, and takes unbalanced parentheses as a syntax error.
+/// `input.NAME = NUMBER`, `if input.exit then os.exit(1) end` and `return input.body`, and takes unbalanced parentheses as a
+/// syntax error.
 fn load_script(path: &Path, subject: &str) -> anyhow::Result<EmulatedTreeKind> {
     let text = std::fs::read_to_string(path).map_err(|err| anyhow!("failed to read script: {err}"))?;
     anyhow::ensure!(text.matches('(').count() == text.matches(')').count(), "syntax error");
     if text.starts_with("os.exit(1)") {
         #[expect(clippy::disallowed_methods, reason = "NimsForest exits as abruptly")]
         std::process::exit(1);
+    }
+    if text.contains("if input.exit then os.exit(1) end") {
+        return Ok(EmulatedTreeKind::Exiting(subject.to_owned()));
     }
     if text.contains("return input.body") {
         return Ok(EmulatedTreeKind::WebhookBody(subject.to_owned()));

@@ -25,6 +25,8 @@ pub(super) enum InjectedNimsforestFault {
     /// The fake NimsForest runs only its embedded nats-server, without the application. The real NimsForest never does
     /// this.
     ServerOnly,
+    /// The fake NimsForest shows none of its handlers in `/stacksz`, as a build with another NATS client would.
+    Opaque,
     /// The fake NimsForest exits immediately with this code.
     Exit(u8),
     /// The fake NimsForest ignores SIGTERM and SIGINT.
@@ -43,6 +45,7 @@ impl FromStr for InjectedNimsforestFault {
             "half_start" => Ok(Self::HalfStart),
             "stuck" => Ok(Self::Stuck),
             "server_only" => Ok(Self::ServerOnly),
+            "opaque" => Ok(Self::Opaque),
             "ignore_term" => Ok(Self::IgnoreTerm),
             "flood" => Ok(Self::Flood),
             _ => match text.strip_prefix("exit:").map(str::parse) {

@@ -12,11 +12,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::application::{FakeNimsforestApplication, observer_error};
 use super::fault::InjectedNimsforestFault;
+use super::goroutines::Goroutines;
 use super::library::EmulatedGoJetStreamClient;
 use super::record::NimsforestEventLogWriter;
 use super::registry::{self, ForestAndNodeIds};
 use super::settings::FakeNimsforestConfig;
-use super::{OPERATIONAL_LINE, configured, fail, print_line, server};
+use super::{OPERATIONAL_LINE, configured, fail, monitor, print_line, server};
 
 /// Delay between starting the fake NimsForest's last component and reporting that the process is operational.
 const OPERATIONAL_DELAY: Duration = Duration::from_millis(500);
@@ -138,6 +139,14 @@ async fn run_application(
     server: u32,
     event_log: &NimsforestEventLogWriter,
 ) -> String {
+    let goroutines = Goroutines::default();
+    let is_opaque = settings.fault == Some(InjectedNimsforestFault::Opaque);
+    tokio::task::spawn(monitor::serve(
+        settings.listen_address(settings.monitor_port),
+        settings.server_monitor_address(),
+        if is_opaque { Goroutines::default() } else { goroutines.clone() },
+    ));
+
     // Keep waiting while the server process runs, because it may only be slow on a loaded machine.
     let start = tokio::time::Instant::now();
     let port = loop {
@@ -162,7 +171,7 @@ async fn run_application(
     };
     print_line("Initializing core components...");
     let library = EmulatedGoJetStreamClient { client, request_timeout: settings.request_timeout };
-    let application = match FakeNimsforestApplication::start(library).await {
+    let application = match FakeNimsforestApplication::start(library, goroutines).await {
         Ok(application) => application,
         Err(line) => return line.to_string(),
     };

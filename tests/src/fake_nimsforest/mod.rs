@@ -20,6 +20,8 @@
 //! SIGTERM and SIGINT stop it with exit code 0, without waiting for HTTP requests or queued leaves. SIGHUP is only logged,
 //! and SIGUSR2 starts lame duck mode. Its nats-server always exits with it.
 //!
+//! Its `/stacksz` shows which handlers are busy, and its consumers answer requests for flow control.
+//!
 //! It writes an event log, which [`crate::nimsforest::NimsforestEventLog`] reads.
 //!
 //! Besides NimsForest's own variables, it reads the `FAKE_NIMSFOREST_` variables of the `settings` module, including
@@ -29,8 +31,10 @@ mod application;
 mod chat;
 mod configured;
 mod fault;
+mod goroutines;
 mod library;
 mod lifecycle;
+mod monitor;
 pub(crate) mod real_program;
 mod record;
 mod registry;

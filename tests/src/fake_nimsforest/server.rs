@@ -1,7 +1,7 @@
 //! Runs the nats-server child that emulates NimsForest's embedded server.
 
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
@@ -58,15 +58,16 @@ fn config_text(
     routes: &[IpAddr],
 ) -> String {
     // `Debug` quoting is valid nats-server syntax for the simple names and paths that tests use.
-    let listen = settings.address.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
     let client = settings.address.map_or("0.0.0.0".to_owned(), |ip| ip.to_string());
     let client = if client.contains(':') { format!("[{client}]") } else { client };
-    let listen_address = |port| SocketAddr::new(listen, port).to_string();
+    // If another program has the monitoring port, the server fails to bind it, as the real one does.
+    let monitor = settings.listen_address(settings.monitor_port);
+    let is_free = std::net::TcpListener::bind(monitor).is_ok();
     let mut text = format!(
         "server_name: {:?}\nlisten: \"{client}:-1\"\nhttp: \"{}\"\njetstream {{ store_dir: {:?} }}\n\
          ports_file_dir: {:?}\nlogtime: false\n",
         info.node,
-        listen_address(settings.monitor_port),
+        if is_free { settings.server_monitor_address() } else { monitor },
         settings.jetstream_dir,
         settings.jetstream_dir,
     );
@@ -75,7 +76,7 @@ fn config_text(
         let routes: Vec<_> =
             routes.iter().map(|ip| format!("nats://{}", SocketAddr::new(*ip, port))).collect();
         let name = &info.forest;
-        let listen = listen_address(port);
+        let listen = settings.listen_address(port);
         let advertise = SocketAddr::new(own_ip, port);
         text += &format!(
             "cluster {{ name: {name:?}, listen: \"{listen}\", advertise: \"{advertise}\", routes: {routes:?} }}\n"

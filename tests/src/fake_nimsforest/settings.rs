@@ -1,7 +1,7 @@
 //! The fake's configuration from the environment: NimsForest's own variables with their defaults, and test-only
 //! variables.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -77,6 +77,16 @@ impl FakeNimsforestConfig {
             fault,
             jetstream_dir,
         })
+    }
+
+    /// Returns the address at which it listens on `port`.
+    pub(super) fn listen_address(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(self.address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port)
+    }
+
+    /// Returns the address of its nats-server's own monitoring port.
+    pub(super) fn server_monitor_address(&self) -> SocketAddr {
+        SocketAddr::new(self.address.unwrap_or(Ipv4Addr::LOCALHOST.into()), self.monitor_port ^ 0x4000)
     }
 }
 

@@ -4,12 +4,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 use forest_basics::binary::Sha256;
 use forest_basics::id::NodeId;
 use forest_basics::time;
 use forest_core::keys::OperatorPublicKey;
+use forest_core::output::ParkedAction;
 use forest_core::rpc::RestartOptions;
 use url::Url;
 
@@ -29,6 +31,10 @@ pub struct AgentCli {
     /// Options shared by all commands.
     #[command(flatten)]
     pub common: CommonArgs,
+}
+
+fn parked_action_parser() -> impl TypedValueParser<Value = ParkedAction> {
+    PossibleValuesParser::new(["list", "show", "replay", "discard"]).try_map(|name| name.parse())
 }
 
 /// The subcommands of forest-agent.
@@ -125,12 +131,22 @@ pub enum AgentCliSubcommand {
     /// Move NimsForest to this standby node without losing acknowledged messages
     #[command(after_help = "Examples:\n  forest-agent promote\n  forest-agent promote --wait 5m")]
     Promote {
-        /// Maximum time to wait while NimsForest's work makes no progress, and then for it to run on this node
+        /// Maximum time to wait for NimsForest to run on this node
         #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
         wait: Duration,
-        /// Stop NimsForest even if it has not finished its work by then, or its memory streams cannot be moved
+        /// Switch over even if the memory streams of the active node cannot be moved
         #[arg(long)]
         accept_data_loss: bool,
+    },
+    /// List, show, replay or discard the events that NimsForest could not finish
+    #[command(after_help = "Examples:\n  forest-agent parked list\n  forest-agent parked replay 17")]
+    Parked {
+        /// What to do with them
+        #[arg(value_parser = parked_action_parser())]
+        action: ParkedAction,
+        /// Ids of the events, as `list` shows them; by default all
+        #[arg(value_name = "ID")]
+        ids: Vec<u64>,
     },
     /// Remove a permanently dead node from the JetStream meta group and the registry
     #[command(after_help = "Examples:\n  \

@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -20,6 +21,8 @@ pub const API_KEY: &str = "sk-ant-canary";
 pub const BOT_TOKEN: &str = "123456:canary-token";
 /// A question with this word is answered in plain text, although the prompt asks for JSON.
 pub const PLAIN_TEXT_WORD: &str = "PLAIN";
+/// A question with this word takes three seconds.
+pub const SLOW_WORD: &str = "SLOWLY";
 
 const HOSTNAMES: [&str; 2] = ["api.anthropic.com", "api.telegram.org"];
 const WEBHOOK_PORTS: [u16; 4] = [443, 80, 88, 8443];
@@ -85,6 +88,7 @@ impl ChatServices {
 }
 
 /// Answers the prompt of the Telegram example with `answer for CHAT`.
+#[expect(clippy::disallowed_methods, reason = "the delay imitates a model")]
 async fn create_message(
     State(state): State<SharedState>,
     headers: HeaderMap,
@@ -96,6 +100,10 @@ async fn create_message(
     }
 
     let prompt = request["messages"][0]["content"].as_str().unwrap_or_default();
+    if prompt.contains(SLOW_WORD) {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+    }
+
     let mut reply: Value = prompt.lines().rev().find_map(|line| line.parse().ok()).unwrap_or(json!({}));
     let text = format!("answer for {}", reply["chat_id"].as_str().unwrap_or_default());
     reply["text"] = text.clone().into();

@@ -370,6 +370,7 @@ mod tests {
             reason: reason.map(Into::into),
             peers: None,
             not_current: Vec::new(),
+            other_warnings: Vec::new(),
         };
         let drifted = || {
             prediction(

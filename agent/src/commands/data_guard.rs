@@ -63,15 +63,10 @@ impl NodeDataGuard {
     /// Returns the node on which `operation` stops NimsForest, if a stream or consumer is only in its memory.
     pub(super) fn nimsforest_node_to_prepare(&self, operation: &ServerOperation) -> Option<String> {
         let inventory = self.guard.baseline()?;
-        let node = self.nimsforest_node_to_stop(operation);
-        node.filter(|node| inventory.streams.iter().any(|stream| stream.has_memory_state_on(node)))
-    }
-
-    /// Returns the node that runs NimsForest, if `operation` stops it there.
-    pub(super) fn nimsforest_node_to_stop(&self, operation: &ServerOperation) -> Option<String> {
-        let inventory = self.guard.baseline()?;
-        let node = inventory.nimsforest_node.clone();
-        node.filter(|node| inventory.nimsforest_restarts(operation).contains(&node.as_str()))
+        let node = inventory.nimsforest_node.clone()?;
+        let is_stopped = inventory.nimsforest_restarts(operation).contains(&node.as_str());
+        let has_memory_state = inventory.streams.iter().any(|stream| stream.has_memory_state_on(&node));
+        (is_stopped && has_memory_state).then_some(node)
     }
 
     /// Prints the plan as the result of a dry run.

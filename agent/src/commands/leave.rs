@@ -25,8 +25,6 @@ use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, Node
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for moving memory streams and consumers off the node that runs NimsForest.
 const MEMORY_MOVE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum time for which NimsForest's work may make no progress before the leave is refused.
-const DRAIN_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(
     settings: &AgentSettings,
@@ -104,15 +102,6 @@ fn leave(
             }
             print_diagnostic(&format!("leaving anyway: {}", fault.message));
         }
-    }
-
-    // The same holds for work that NimsForest cannot finish.
-    if let Some(node) = guard.nimsforest_node_to_stop(&operation)
-        && in_progress.is_none()
-        && !accept_data_loss
-    {
-        let request = ControlRequest::DrainNimsforest { node, timeout: DRAIN_STALL_TIMEOUT };
-        try_block_on(call_daemon::<()>(settings, request))?;
     }
 
     // A forced daemon abandons whatever it fails to move, which no plan can rule out.

@@ -18,6 +18,7 @@ mod leave;
 mod mount;
 mod notify;
 mod output;
+mod parked;
 mod pin;
 mod preflight;
 mod promote;
@@ -49,7 +50,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
-use forest_core::rpc::{AgentRequest, Promote};
+use forest_core::rpc::{AgentRequest, ParkedEvents, Promote};
 use forest_host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME};
 use forest_jetstream::client::NatsClient;
 use forest_shared_file::RegistryTimeouts;
@@ -239,6 +240,9 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
         }
         AgentCliSubcommand::Promote { wait, accept_data_loss } => {
             promote::run(settings, common, Promote { wait: *wait, accept_data_loss: *accept_data_loss })
+        }
+        AgentCliSubcommand::Parked { action, ids } => {
+            parked::run(settings, common, &ParkedEvents { action: *action, ids: ids.clone() })
         }
         AgentCliSubcommand::Pin(args) => pin::run(settings, common, args),
         AgentCliSubcommand::Remount => remount::run(settings, common),

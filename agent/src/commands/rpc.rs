@@ -21,13 +21,12 @@ use tokio_util::sync::CancellationToken;
 use self::caller::RpcCaller;
 use super::{
     AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
-    connect, declarations, forget, install, leave, notify, output, pin, remount, require_readable_state,
-    restart, streams, try_block_on, uninstall, upgrade, verify, webhooks,
+    connect, declarations, forget, install, leave, notify, output, parked, pin, remount,
+    require_readable_state, restart, streams, try_block_on, uninstall, upgrade, verify, webhooks,
 };
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
 use crate::host::node_key;
-use crate::servers::engine::EngineProperties;
 use crate::share;
 
 /// Serves the request on the standard input. Its error is sent to the caller, and is not printed as well.
@@ -58,15 +57,13 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::Restart(rpc::Restart(options)) | Request::PrepareReboot(rpc::PrepareReboot(options)) => {
             let settings = settings()?;
             restart::approve(&settings, *options)?;
-            relay(&settings, request, &drain_cancellation(&settings, &caller))
+            relay(&settings, request, &CancellationToken::new())
         }
         Request::Promote(_) => relay(&*settings()?, request, &caller.cancel),
         // The moves must not go on after morpheus has gone, because the operation lock is free again.
         Request::Rebalance(_) => relay(&*settings()?, request, &caller.cancel),
         Request::Upgrade(request) => {
-            let settings = settings()?;
-            let cancel = drain_cancellation(&settings, &caller);
-            reply(request, upgrade::perform(&settings, config, environment, request, &cancel).map(drop))
+            reply(request, upgrade::perform(&*settings()?, config, environment, request).map(drop))
         }
         Request::CheckState(request) => {
             let state_dir = match &request.state_dir {
@@ -112,6 +109,7 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         Request::Pin(request) => reply(request, pin::perform(&*settings()?, config, &request.0)),
         Request::Remount(request) => reply(request, remount::perform(&*settings()?, config, request)),
         Request::CheckOptions(request) => reply(request, check_options::perform(&*settings()?, &request.0)),
+        Request::ParkedEvents(request) => reply(request, parked::perform(&*settings()?, request)),
         Request::Reboot(request) => reply(request, reboot()),
         Request::TestNotifications(request) => reply(request, notify::perform(&*settings()?)),
         Request::ListWebhooks(request) => reply(request, webhooks::list(&unchecked()?)),
@@ -141,16 +139,6 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
         }
         Request::Restore(request) => reply(request, backup::restore(&*settings()?, request, &caller)),
         Request::VerifySnapshots(request) => reply(request, backup::verify_snapshots(request, &caller)),
-    }
-}
-
-/// Returns the token that ends a restart. A restart normally outlasts its caller, but one that waits for NimsForest keeps
-/// its input paused, possibly for many minutes.
-fn drain_cancellation(settings: &AgentSettings, caller: &RpcCaller) -> CancellationToken {
-    if EngineProperties::of(settings).has_standby_server {
-        caller.cancel.clone()
-    } else {
-        CancellationToken::new()
     }
 }
 

@@ -21,7 +21,6 @@ use forest_host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, e
 use forest_host::supervisor::{ChildLogFilter, PreStartHook, SupervisorFactory, SupervisorLimits};
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use futures::FutureExt;
-use futures::future::OptionFuture;
 use tokio::sync::{Notify, mpsc, watch};
 
 use self::services::{ServiceStatusSenders, Services};
@@ -29,6 +28,7 @@ use super::{AgentCliCommandError, CommandResult, ProcessEnv};
 use crate::application_ports::{ApplicationPorts, SocketDisposal, inheritance};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::control::{self, DaemonHandles};
 use crate::fault::state_dir_fault;
 use crate::health::DESIRED_DESCRIPTOR_LIMIT;
@@ -43,7 +43,7 @@ use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::sync_after_shutdown;
 use crate::nimsforest::{output_leaders, planned_stop};
-use crate::node::nimsforest::drain::DrainLimits;
+use crate::node::nimsforest::queue::STOP_WAIT_LIMIT;
 use crate::node::nimsforest::role::FailoverStatusReceiver;
 use crate::node::nimsforest::webhooks::WebhookHandle;
 use crate::node::{
@@ -58,7 +58,7 @@ use crate::reconciler::{
     event_log, systemd,
 };
 use crate::servers::engine::nats_server::supported_version_hook;
-use crate::servers::engine::nimsforest::{log_patterns, logged_work};
+use crate::servers::engine::nimsforest::log_patterns;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, downgrade_guard, launch_options, staged_config};
 use crate::servers::log_filter::server_log_filter;
@@ -232,8 +232,11 @@ async fn serve(
     // The steps, and the watcher that tells the reconciler when to check them.
     let step_deps = environment.step_deps(cache, &versions, ports.clone());
     let (steps, share_client) = steps::build_steps(&settings, step_deps, &desired_tx, Some(restarts.clone()));
+    services.start_holding_stream_retirement(&forest_health, &share_client);
     let (_registry_watcher, registry_changes) =
         watch_registry(&settings, share_client.built_in_share.clone())?;
+
+    let context = restarts.context.clone();
 
     // The control socket, through which commands reach the daemon.
     let full_disk_overrides = Arc::new(Notify::new());
@@ -256,11 +259,9 @@ async fn serve(
 
     // The reconciler.
     let reload_check = reload_check(common.config.clone(), environment.executable.clone());
-    let observed = outputs.observed.subscribe();
-    let webhooks = observed.borrow().nimsforest.webhooks.clone();
     let shutdown_requests = ShutdownRequests::new(signal_requests, reload_check)
-        .with_reload_preparation(finish_requests(ports.clone(), webhooks, SocketDisposal::Keep))
-        .with_stop_preparation(prepare_stop(Arc::clone(&settings), handover, observed, ports.clone()));
+        .with_reload_preparation(prepare_reload(context.clone(), ports.clone()))
+        .with_stop_preparation(prepare_stop(context, handover, ports.clone()));
     let inbox = ReconcilerInbox {
         probe_results,
         registry_changes,
@@ -327,26 +328,30 @@ fn open_supervisor_factory(
 
 /// Hands NimsForest over to another node, or else lets it finish its work, before the agent stops. A standby node hands
 /// over the leaders of the streams that NimsForest writes to.
-async fn prepare_stop(
-    settings: Arc<AgentSettings>,
-    handover: ShutdownHandover,
-    observed: watch::Receiver<ObservedNodeState>,
-    ports: ApplicationPorts,
-) {
-    output_leaders::hand_over_before_stop(&settings, &observed).await;
+async fn prepare_stop(context: NodeContext, handover: ShutdownHandover, ports: ApplicationPorts) {
+    output_leaders::hand_over_before_stop(&context.settings, &context.observed).await;
 
-    // The handover drains NimsForest too, but would wait for as long as the work progresses.
-    let nimsforest = observed.borrow().nimsforest.clone();
-    let drain = nimsforest.runs.pid().map(|pid| nimsforest.drain.request(pid));
-    let limit_drain =
-        OptionFuture::from(drain.as_ref().map(|drain| drain.wait_or_discard(DrainLimits::URGENT)));
-    tokio::join!(limit_drain, handover.run());
+    let nimsforest = context.observed.borrow().nimsforest.clone();
+    let _pause = nimsforest.queue.pause();
+    handover.run().await;
 
-    let remaining_pid = observed.borrow().nimsforest.runs.pid();
+    let remaining_pid = context.observed.borrow().nimsforest.runs.pid();
     if let Some(pid) = remaining_pid {
-        planned_stop::prepare_urgent_stop(&observed, pid, &NextStart::Unprepared).await;
+        planned_stop::prepare_stop(&context, pid, &NextStart::Unprepared).await;
     }
     finish_requests(ports, nimsforest.webhooks, SocketDisposal::Close).await;
+}
+
+/// Lets NimsForest finish the events that it has, because the next agent would feed them again.
+async fn prepare_reload(context: NodeContext, ports: ApplicationPorts) {
+    let nimsforest = context.observed.borrow().nimsforest.clone();
+    let _pause = nimsforest.queue.pause();
+    nimsforest.queue.wait_for_open_batches(tokio::time::Instant::now() + STOP_WAIT_LIMIT).await;
+    finish_requests(ports, nimsforest.webhooks, SocketDisposal::Keep).await;
+    if let Some(pid) = nimsforest.queue.fed_pid() {
+        // The pause ends before the feeder does.
+        nimsforest.queue.begin_stop(pid);
+    }
 }
 
 /// Lets the requests to this node's ports finish, and then the webhooks of other nodes that it is delivering.
@@ -419,12 +424,7 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
     let document = share::accepted_document(settings);
     redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
-    ChildLogFilter {
-        redactor,
-        classify: log_patterns::classify_line,
-        track_work: logged_work::track_work,
-        ..server_log_filter()
-    }
+    ChildLogFilter { redactor, classify: log_patterns::classify_line, ..server_log_filter() }
 }
 
 /// Restores what a previous run cached from the share: the registry, the cluster record and the marker that says that

@@ -22,7 +22,6 @@ use forest_shared_file::safe_open::open_configured;
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print_diagnostic, print_output, print_warning};
@@ -67,7 +66,7 @@ pub(super) fn run(
             .with_next("pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, or both"));
     }
 
-    let report = perform(settings, &common.config, environment, &request, &CancellationToken::new())?;
+    let report = perform(settings, &common.config, environment, &request)?;
     if request.dry_run {
         // A new agent leaves the engine running.
         let guard = match request.engine {
@@ -86,14 +85,12 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Upgrades the node, or only checks the binaries in a dry run. Returns the node's health report. `cancel` ends only the
-/// wait for the engine's restart.
+/// Upgrades the node, or only checks the binaries in a dry run. Returns the node's health report.
 pub(super) fn perform(
     settings: &AgentSettings,
     config: &Path,
     environment: &ProcessEnv,
     request: &Upgrade,
-    cancel: &CancellationToken,
 ) -> Result<HealthReport, AgentCliCommandError> {
     let _lock = try_block_on(acquire_upgrade_lock(settings, request.restart.wait))?;
     // The previous holder of the lock may have edited the file.
@@ -107,7 +104,7 @@ pub(super) fn perform(
     if restarts_engine(request, &report) {
         restart::approve(settings, request.restart)?;
     }
-    block_on(upgrade.run(request, cancel))?
+    block_on(upgrade.run(request))?
 }
 
 /// Returns whether `request` restarts the engine of the node that has sent `report`.
@@ -218,11 +215,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         Ok(())
     }
 
-    async fn run(
-        &self,
-        request: &Upgrade,
-        cancel: &CancellationToken,
-    ) -> Result<HealthReport, AgentCliCommandError> {
+    async fn run(&self, request: &Upgrade) -> Result<HealthReport, AgentCliCommandError> {
         let Upgrade { agent, restart, .. } = request;
         self.check_servers(request).await?;
 
@@ -246,8 +239,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         let [engine, standby] =
             [&request.engine, &request.standby].map(|download| Some(download.as_ref()?.sha256));
         let finish = ControlRequest::FinishUpgrade { engine, standby, restart: *restart };
-        let report = cancel.run_until_cancelled(call_daemon(self.settings, finish)).await;
-        let report = report.ok_or_else(|| Fault::new(Reason::Interrupted, "the caller has gone"))??;
+        let report = call_daemon(self.settings, finish).await?;
 
         if agent.is_some()
             && let Some(executable) = self.executable

@@ -4,7 +4,6 @@
 //! reconciler, and follows the node status until the reconciler has done it. It can be cancelled at any `await`, and
 //! the same request then resumes it. Others, such as a rebalance, store no request and do their work themselves.
 
-mod drain;
 mod full_disk;
 mod leave;
 mod promote;
@@ -22,7 +21,7 @@ use std::sync::Arc;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
-use forest_core::rpc::{AgentRequest, AnyAgentRequest, RestartOptions};
+use forest_core::rpc::{AgentRequest, AnyAgentRequest};
 use forest_host::signals::StopOrReloadSignal;
 use serde::Serialize;
 use serde_json::Value;
@@ -97,10 +96,6 @@ impl ControlOperation {
             ControlRequest::DelayRemoval => self.daemon.share_client.removal_delay.hold().await,
             ControlRequest::PrepareRestart { node, timeout } => {
                 encode(self.prepare_restart(&node, timeout).await)
-            }
-            ControlRequest::DrainNimsforest { node, timeout } => {
-                let options = RestartOptions { wait: timeout, ..RestartOptions::default() };
-                encode(self.drain_nimsforest(&node, options).await.map(drop))
             }
             ControlRequest::ResumeRejoin(request) => reply(&request, self.rejoin(request, true).await),
             ControlRequest::AwaitHealthyEngine { timeout, must_be_active } => {

@@ -22,9 +22,9 @@ use tokio::net::UnixStream;
 use crate::config::AgentSettings;
 use crate::host::instance::instance_digest;
 
-/// Timeout for the daemon to exec its successor, which includes the minute that it allows for the version check. The
-/// successor has the same time to start.
-pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(90);
+/// Timeout for the daemon to exec its successor, which includes a minute for the version check and one for NimsForest's
+/// current events. The successor has the same time to start.
+pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Maximum size in bytes of a message in either direction: any message of `forest-agent rpc`, and its envelope. The daemon
 /// reads nothing from a user who may not control it.
@@ -56,9 +56,6 @@ pub enum ControlRequest {
     DelayRemoval,
     /// Moves the streams and consumers that are only in the memory of `node` to other nodes.
     PrepareRestart { node: String, timeout: Duration },
-    /// Waits until the NimsForest on `node` has finished its work, or has made no progress for `timeout`. Its input resumes
-    /// afterwards.
-    DrainNimsforest { node: String, timeout: Duration },
     /// Continues a request for which an earlier daemon found the node removed, and may have readmitted it already.
     ResumeRejoin(rpc::Rejoin),
     /// Waits until no restart is pending, the engine is healthy and its replicas have caught up. With `must_be_active`,
@@ -85,7 +82,6 @@ impl ControlRequest {
             | Self::AwaitHealthyEngine { timeout, .. }
             | Self::AcceptEmptyStore { timeout }
             | Self::IgnoreFullDisk { timeout }
-            | Self::DrainNimsforest { timeout, .. }
             | Self::PrepareRestart { timeout, .. } => *timeout,
             Self::FinishUpgrade { restart, .. } => restart.wait,
             Self::Rpc(request) => match **request {

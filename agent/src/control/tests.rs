@@ -313,8 +313,10 @@ async fn restart_of_a_removed_node_fails_without_waiting_for_an_engine() {
 
 #[test]
 fn sample_control_messages_are_understood() {
+    // A command of 0.1.0 is told to upgrade when it asks for a drain.
+    let sample = read_sample("0.1/wire/control-requests.jsonl");
     let requests: Vec<ControlRequest> =
-        read_sample("0.1/wire/control-requests.jsonl").lines().map(parse_losslessly).collect();
+        sample.lines().filter(|line| !line.contains("drain_nimsforest")).map(parse_losslessly).collect();
     assert!(matches!(requests[0], ControlRequest::Status { wait } if wait == Duration::from_mins(1)));
 
     let messages: Vec<DaemonMessage> =

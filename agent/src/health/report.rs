@@ -10,8 +10,8 @@ use forest_basics::time::rfc3339;
 use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_core::health::{
     EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport,
-    InformationalHealthNotice, NimsforestRole, PeerConnectivityReport, ReportedHealthCheckResult,
-    RunningBinaries,
+    InformationalHealthNotice, NimsforestRole, OtherWarning, PeerConnectivityReport,
+    ReportedHealthCheckResult, RunningBinaries,
 };
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -81,10 +81,10 @@ pub fn build_report(
         engine: build_engine_report(node_status, wall_clock),
         role: node_status.role,
         nimsforest_start: if is_active { cluster.nimsforest_start.clone() } else { None },
-        nimsforest_drain: cluster.nimsforest_drain.clone(),
+        nimsforest_events: cluster.nimsforest_events.clone(),
         oldest_held_message_seconds: cluster
-            .oldest_held_at
-            .map(|stored_at| now.saturating_duration_since(stored_at).as_secs()),
+            .oldest_open_event
+            .map(|stored_at| wall_clock.duration_since(stored_at).as_secs().try_into().unwrap_or(0)),
         load: node_status.engine.load,
         cpu_history: node_status.engine.cpu_history.peaks(),
         applied_document: cluster.applied_document.clone(),
@@ -171,6 +171,10 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     // Specific advice may contain a path.
     for check in report.checks.iter_mut() {
         check.remedy = None;
+        for warning in &mut check.other_warnings {
+            warning.reason.known().map_or("", Reason::meaning).trim().clone_into(&mut warning.cause);
+            warning.remedy = None;
+        }
     }
 
     report.release_id = None;
@@ -188,9 +192,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     if let Some(error) = report.nimsforest_start.as_mut().and_then(|start| start.error.as_mut()) {
         error.clear();
     }
-    if let Some(drain) = &mut report.nimsforest_drain {
-        drain.busy.clear();
-    }
+    report.nimsforest_events = None;
     if let Some(error) = report.backup.as_mut().and_then(|backup| backup.last_error.as_mut()) {
         error.message.clear();
         error.next = None;
@@ -268,6 +270,7 @@ fn build_checks(
             remedy: result.fault.as_ref().and_then(|fault| fault.remedy_override.clone()),
             peers: result.peers.as_ref().map(|peers| peer_reports(peers, node_status, now)),
             not_current: result.not_current.clone(),
+            other_warnings: result.other_warnings.iter().map(other_warning).collect(),
         };
 
         if check.status == HealthStatus::Pass
@@ -296,6 +299,14 @@ fn build_checks(
         check.cause = check.cause.map(|cause| fill_placeholder(&cause, "FOREST", forest));
         check
     })
+}
+
+fn other_warning(fault: &Fault) -> OtherWarning {
+    OtherWarning {
+        reason: fault.reason.into(),
+        cause: fault.message.clone(),
+        remedy: fault.remedy_override.clone(),
+    }
 }
 
 /// Returns the fault with which the check `name` warns even if its probe has passed.

@@ -38,6 +38,7 @@ use super::plan::{
 };
 use super::planned_stop::{self, NextStart};
 use super::port_discovery::run_port_discovery;
+use super::queue::exits::exit_report;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
 use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
@@ -475,8 +476,8 @@ impl NimsforestFailoverController {
         }
     }
 
-    /// Tries to acquire the lease that `tracker` shows as available. On success, this node reports the work that the
-    /// previous holder has lost, because that node may be down, cut off or revoked.
+    /// Tries to acquire the lease that `tracker` shows as available. If it has run out on another node, this one reports the
+    /// exit, because that node may be down, cut off or revoked.
     async fn acquire_lease(
         &self,
         lease_stream: &LeaderLeaseStreamClient,
@@ -486,19 +487,22 @@ impl NimsforestFailoverController {
         self.keeper.acquire(lease_stream, tracker, nodes.failover_disabled).await?;
 
         let Some(previous) = tracker.last_lease().map(|stored| &stored.lease) else { return Ok(()) };
-        let node = if previous.holder.is_empty() { &previous.previous_holder } else { &previous.holder };
-        if self.keeper.tracker().held().is_some() && node != self.context.settings.node.as_str() {
-            let work = self.context.observed.borrow().nimsforest.work.clone();
-            work.record_loss(&format!("stopped on {node}"), &previous.busy_components);
+        let has_run_out =
+            !previous.holder.is_empty() && previous.holder != self.context.settings.node.as_str();
+        if has_run_out && self.keeper.tracker().held().is_some() {
+            let exit = exit_report(
+                &previous.holder,
+                "its node stopped responding",
+                Some(previous.unfinished_events),
+            );
+            self.context.observed.borrow().nimsforest.queue.record_exit(exit);
         }
         Ok(())
     }
 
     async fn release_lease(&self, lease_stream: &LeaderLeaseStreamClient, successor: &str) -> NatsResult<()> {
         let cause = if self.shutdown.is_requested() {
-            LeaseReleaseCause::Shutdown {
-                discarded: self.context.observed.borrow().nimsforest.work.discarded(),
-            }
+            LeaseReleaseCause::Shutdown
         } else {
             LeaseReleaseCause::Switchover
         };
@@ -818,13 +822,7 @@ impl NimsforestFailoverController {
 
     fn stop_when_idle(&self, observed: &ObservedNodeState, kill_delay: Duration, next_start: NextStart) {
         if let Some(pid) = nimsforest_pid(observed) {
-            planned_stop::stop_when_idle(
-                &self.supervisor_tx,
-                &self.context.observed,
-                pid,
-                kill_delay,
-                next_start,
-            );
+            planned_stop::stop_when_idle(&self.supervisor_tx, &self.context, pid, kill_delay, next_start);
         }
     }
 
@@ -836,11 +834,7 @@ impl NimsforestFailoverController {
     ) -> NatsResult<()> {
         match action {
             NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(successor)) => {
-                let next_start = NextStart::Switchover {
-                    node: self.context.settings.node.to_string(),
-                    successor: successor.clone(),
-                    is_urgent: self.shutdown.is_requested(),
-                };
+                let next_start = NextStart::Switchover(successor.clone());
                 self.stop_when_idle(observed, KILL_DELAY, next_start);
                 Ok(())
             }

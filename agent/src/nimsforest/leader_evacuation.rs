@@ -11,13 +11,12 @@ use std::time::Duration;
 use forest_basics::wait::Poller;
 use forest_core::streams::{LeaderRefusal, choose_leader};
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsResult;
-use forest_jetstream::hedge::hedge_request;
+use forest_jetstream::error::{NatsApiErrorKind, NatsResult};
 use forest_jetstream::leadership::{GroupName, GroupReport, LeaderMover};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::streams::{self, DECOMPOSER, HOLDER_MANAGED_STREAMS, HUMUS, RIVER};
+use super::streams::{DECOMPOSER, HOLDER_MANAGED_STREAMS, HUMUS, RIVER};
 use crate::node::nimsforest::webhooks::{WebhookHandle, WebhookHold};
 
 /// Maximum time for one group. A transfer takes about 20 ms, and the election after a failed one is not awaited.
@@ -27,7 +26,7 @@ const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Moves the leaders off `stopping_nodes`, which are in the order of their stops, all at once. NimsForest must be idle, and
-/// its input paused.
+/// must not be fed.
 ///
 /// Only the transfer of `RIVER` can cost a webhook, so it comes last, with webhooks held. They stay held until the result
 /// is dropped.
@@ -37,9 +36,7 @@ pub(super) async fn evacuate_leaders(
     stopping_nodes: &[&str],
     webhooks: &WebhookHandle,
 ) -> WebhookHold {
-    let observers = streams::fetch_observer_names(nats).await.unwrap_or_default();
     let mut groups = vec![GroupName::consumer(HUMUS, DECOMPOSER)];
-    groups.extend(observers.iter().map(|name| GroupName::consumer(RIVER, name)));
     for stream in HOLDER_MANAGED_STREAMS.into_iter().filter(|stream| *stream != RIVER) {
         groups.push(GroupName::stream(stream));
     }
@@ -50,18 +47,14 @@ pub(super) async fn evacuate_leaders(
     hold
 }
 
-/// Returns whether `node` leads `RIVER` or one of NimsForest's consumers on it, and another node could.
+/// Returns whether `node` leads `RIVER`, and another node could.
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
 pub(super) async fn leads_input(nats: &NatsClient, node: &str) -> NatsResult<bool> {
-    let observers = hedge_request(|| streams::fetch_observers(nats)).await?;
-    let mut groups = observers.into_iter().filter_map(|observer| observer.cluster);
-    let leads_observer = groups.any(|group| group.leader == node && !group.replicas.is_empty());
-
     let river = nats.group_report(GroupName::stream(RIVER)).await?;
     let has_successor = river.followers().any(|follower| !follower.is_suspect);
-    Ok(leads_observer || (river.group.leader == node && has_successor))
+    Ok(river.group.leader == node && has_successor)
 }
 
 async fn evacuate_group(
@@ -72,6 +65,7 @@ async fn evacuate_group(
 ) {
     match timeout(TRANSFER_TIMEOUT, transfer_once(nats, leaders, group, stopping_nodes)).await {
         Ok(Ok(())) => {}
+        Ok(Err(err)) if err.is(NatsApiErrorKind::StreamNotFound) => {}
         Ok(Err(err)) => tracing::info!(?group, %err, "failed to move a leader before a stop"),
         Err(_) => tracing::info!(?group, "timed out moving a leader before a stop"),
     }

@@ -57,9 +57,14 @@ pub struct LeaderLease {
     /// A node that the others should make meta leader once, because a new leader snapshots the meta group's state.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub requested_meta_leader: String,
-    /// The components whose work is lost if this is the holder's last write. Its successor reports them.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub busy_components: Vec<String>,
+    /// Number of events that NimsForest had not finished at this write. A successor reports them if it is the last.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub unfinished_events: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// A write of the leader lease that is rejected if another write comes first.

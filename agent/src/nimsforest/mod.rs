@@ -13,20 +13,20 @@
 //! Every node runs a standby server on its store. On the node that holds the leader lease ([`lease`]), NimsForest
 //! replaces that server once [`plan`] allows it. By then the consumers of previous runs are deleted, nothing is
 //! bound to `decomposer`, and the standby server has transferred its leaderships ([`streams`]). Whenever NimsForest
-//! exits, the standby server returns and the cycle repeats. Messages wait in the [`holding`] stream until NimsForest
-//! can process them. Once it runs, the leaders of the streams that it writes to return to its node (`output_leaders`).
+//! exits, the standby server returns and the cycle repeats. Once it runs, the leaders of the streams that it writes to
+//! return to its node (`output_leaders`).
 //!
-//! A [`planned_stop`] first lets NimsForest finish its work ([`drain`]), and reports what it could not ([`lost_work`]).
+//! Its events stay in a [`queue`] until it has finished them, which only its `internals` show. A [`planned_stop`] waits for
+//! that.
 
 pub mod controller;
 mod down_nodes;
-pub(crate) mod drain;
 pub(crate) mod fence;
-pub mod holding;
+mod installed_config;
+mod internals;
 mod leader_announcement;
 mod leader_evacuation;
 pub mod lease;
-pub(crate) mod lost_work;
 pub(crate) mod output_leaders;
 mod pending_leaders;
 pub mod plan;
@@ -34,6 +34,7 @@ pub(crate) mod planned_stop;
 mod port_discovery;
 pub mod probe;
 pub(crate) mod proxy;
+pub(crate) mod queue;
 pub mod run_tracking;
 pub(crate) mod shutdown;
 pub mod stale_routes;

@@ -1,18 +1,18 @@
 //! Keeps the leaders of NimsForest's output streams, `HUMUS` and `KV_SOIL`, on the active node.
 //!
-//! NimsForest never repeats a write, so a change of either leader drops the one in flight. At 30 webhooks a second, 3 of
-//! 3 rolling restarts and 4 of 7 deaths of a standby lost a task while a standby was the leader. With the leaders on the
-//! active node, 0 of 11 stops of a standby did. They are elsewhere after each start (see [`super::plan`]), and can be
+//! A change of either leader drops the write in flight, which repeats a batch of events or leaves a task out of `KV_SOIL`. At
+//! 30 webhooks a second, 3 of 3 rolling restarts and 4 of 7 deaths of a standby dropped one while a standby was the leader.
+//! With the leaders on the active node, 0 of 11 stops of a standby did. They are elsewhere after each start (see [`super::plan`]), and can be
 //! after an election.
 //!
 //! ```text
-//!   watch ──► pause the input ──► wait until NimsForest is idle ──► transfer ──► resume the input ──► watch
-//!                    └──────────────────── failure or timeout ──────────────────────────┘
+//!   watch ──► pause feeding ──► wait until NimsForest is idle ──► transfer ──► resume feeding ──► watch
+//!                   └─────────────────── failure or timeout ─────────────────────────┘
 //! ```
 //!
 //! A standby node that still leads one of the streams asks for a transfer before a planned stop. If the active node has
 //! no replica, which takes more than three nodes, another standby becomes the leader. The same pause also serves to move
-//! the leaders of `RIVER` and its consumers off that node ([`super::leader_evacuation`]).
+//! the leader of `RIVER` off that node ([`super::leader_evacuation`]).
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -23,7 +23,7 @@ use anyhow::Context as _;
 use async_nats::client::RequestErrorKind;
 use forest_basics::wait::Poller;
 use forest_core::streams::MIN_NODES_FOR_FAILOVER;
-use forest_jetstream::client::NatsClient;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
 use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
@@ -31,7 +31,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::drain::NimsforestInput;
+use super::internals;
 use super::leader_evacuation::{evacuate_leaders, leads_input};
 use super::stream_status::StreamStatus;
 use super::streams::{self, HUMUS, SOIL};
@@ -46,7 +46,7 @@ const STOP_NOTICE_SUBJECT: &str = "_FOREST_AGENT.stopping";
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum wait for NimsForest to become idle. One that gets its work from core NATS may never be.
+/// Maximum wait for NimsForest to become idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum wait for a new leader. A transfer takes milliseconds, but the election after a failed one takes up to 9 s.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -62,7 +62,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_mins(30);
 
 /// Places the leaders during one run of NimsForest.
 pub(super) struct OutputLeaderKeeper<'a> {
-    input: NimsforestInput,
+    address: SocketAddr,
+    client: CachedNatsClient,
     context: &'a NodeContext,
     gatherer: &'a StreamInventoryGatherer,
     events: &'a mpsc::UnboundedSender<String>,
@@ -79,9 +80,9 @@ impl<'a> OutputLeaderKeeper<'a> {
         gatherer: &'a StreamInventoryGatherer,
         events: &'a mpsc::UnboundedSender<String>,
     ) -> Self {
-        let input = NimsforestInput::new(address);
         Self {
-            input,
+            address,
+            client: CachedNatsClient::default(),
             context,
             gatherer,
             events,
@@ -91,7 +92,7 @@ impl<'a> OutputLeaderKeeper<'a> {
         }
     }
 
-    /// Serves a NimsForest that is operational. Dropping the future can leave its input paused.
+    /// Serves a NimsForest that is operational.
     pub(super) async fn run(mut self) -> Infallible {
         let poller = Poller::without_timeout(CHECK_INTERVAL);
         loop {
@@ -103,11 +104,8 @@ impl<'a> OutputLeaderKeeper<'a> {
 
     async fn watch_leaders(&mut self) -> anyhow::Result<Infallible> {
         // The subscription outlasts failed queries, because a standby node stops at once if there is none.
-        let nats = self.input.connect().await?;
+        let nats = self.connect().await?;
         let mut notices = nats.client().subscribe(STOP_NOTICE_SUBJECT).await?;
-
-        // A previous agent may have exited while the input was paused.
-        self.input.resume().await;
 
         loop {
             let is_replicated = has_replicated_streams(&self.context.observed.borrow());
@@ -130,11 +128,15 @@ impl<'a> OutputLeaderKeeper<'a> {
         }
     }
 
-    async fn fetch_outputs(&mut self) -> NatsResult<Vec<StreamStatus>> {
-        fetch_output_streams(&self.input.connect().await?).await
+    async fn connect(&mut self) -> NatsResult<NatsClient> {
+        self.client.get_or_connect(self.address, None, CONNECT_TIMEOUT).await
     }
 
-    /// Makes one attempt to move those leaders of the `outputs` that are misplaced. The input flows again afterwards.
+    async fn fetch_outputs(&mut self) -> NatsResult<Vec<StreamStatus>> {
+        fetch_output_streams(&self.connect().await?).await
+    }
+
+    /// Makes one attempt to move those leaders of the `outputs` that are misplaced.
     async fn place_leaders(&mut self, outputs: &[StreamStatus], stopping_node: Option<&str>) {
         let active_node = self.context.settings.node.as_str();
         let mut transfers = Vec::new();
@@ -149,7 +151,6 @@ impl<'a> OutputLeaderKeeper<'a> {
         }
 
         let result = self.transfer_when_idle(&transfers, stopping_node).await;
-        self.input.resume().await;
 
         let Err(err) = result else {
             self.retry_delay = INITIAL_RETRY_DELAY;
@@ -161,7 +162,7 @@ impl<'a> OutputLeaderKeeper<'a> {
         }
 
         let message = format!(
-            "failed to move the leaders of {HUMUS} and {SOIL}, so NimsForest can lose a write if a standby node \
+            "failed to move the leaders of {HUMUS} and {SOIL}, so a write of NimsForest can fail if a standby node \
              stops; retrying in {} s: {err:#}",
             self.retry_delay.as_secs()
         );
@@ -173,17 +174,31 @@ impl<'a> OutputLeaderKeeper<'a> {
         self.retry_delay = (self.retry_delay * RETRY_DELAY_FACTOR).min(MAX_RETRY_DELAY);
     }
 
-    /// Pauses NimsForest's input, and gives each stream in `transfers` one of the leaders that it is paired with. Then
+    /// Pauses the feeding of NimsForest, and gives each stream in `transfers` one of the leaders that it is paired with. Then
     /// takes the other leaders off `stopping_node`.
     async fn transfer_when_idle(
         &mut self,
         transfers: &[(&StreamStatus, Vec<&str>)],
         stopping_node: Option<&str>,
     ) -> anyhow::Result<()> {
-        self.input.pause_until_idle(IDLE_TIMEOUT).await.context("NimsForest did not become idle")?;
-        let replicas = self.gatherer.gather_replicas(&[HUMUS, SOIL], &BTreeSet::new()).await;
+        let ObservedNodeState { nimsforest, share, .. } = self.context.observed.borrow().clone();
+        let _pause = nimsforest.queue.pause();
+        // Until `RIVER` is a queue, NimsForest takes webhooks from it by itself.
+        let _hold = if share.queues_events() { None } else { Some(nimsforest.webhooks.hold().await) };
 
-        let nats = &self.input.connect().await?;
+        let deadline = tokio::time::Instant::now() + IDLE_TIMEOUT;
+        let nats = &self.connect().await?;
+        anyhow::ensure!(
+            nimsforest.queue.wait_for_open_batches(deadline).await,
+            "NimsForest did not become idle"
+        );
+        if let Err(err) =
+            internals::wait_until_idle(nats, self.context.settings.listen.monitor, deadline).await
+        {
+            tracing::info!("NimsForest may still be working while its leaders move: {err:#}");
+        }
+
+        let replicas = self.gatherer.gather_replicas(&[HUMUS, SOIL], &BTreeSet::new()).await;
         let mut result = Ok(());
         for (stream, successors) in transfers {
             let transfer = match stream.choose_leader(successors.iter().copied(), Some(&replicas)) {
@@ -194,8 +209,7 @@ impl<'a> OutputLeaderKeeper<'a> {
         }
 
         if let Some(node) = stopping_node.filter(|_| result.is_ok()) {
-            let webhooks = self.context.observed.borrow().nimsforest.webhooks.clone();
-            drop(evacuate_leaders(nats, &self.leaders, &[node], &webhooks).await);
+            drop(evacuate_leaders(nats, &self.leaders, &[node], &nimsforest.webhooks).await);
         }
         result
     }

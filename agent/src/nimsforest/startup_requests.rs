@@ -17,9 +17,9 @@ use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::hedge::hedge_request;
 use forest_jetstream::monitor::MonitoringClient;
 
-/// The name of NimsForest's own connection.
-const CLIENT_NAME: &str = "nimsforest-internal";
-/// The subject and the payload of each of the first requests on that connection, in the tested commit.
+use super::internals::CLIENT_NAME;
+
+/// The subject and the payload of each of the first requests on NimsForest's connection, in the tested commit.
 const FIRST_REQUESTS: [(&str, &str); 4] = [
     ("$JS.API.STREAM.INFO.RIVER", ""),
     ("$JS.API.STREAM.INFO.HUMUS", ""),

@@ -12,26 +12,23 @@ use std::time::Duration;
 use forest_basics::wait::Poller;
 use forest_core::nats::monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
 use forest_core::streams::{format_name_list, is_observer_name};
+use forest_jetstream::api::node_tag;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use forest_jetstream::hedge::hedge_request;
+use forest_jetstream::mover::release_placement;
 use forest_jetstream::sequence_gap::close_gap;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::nimsforest::stream_status::StreamStatus;
-use crate::servers::engine::nimsforest::stream_names::{HELD_NEW_PREFIX, HELD_OLD_PREFIX, RIVER_SUBJECTS};
 
 pub use forest_core::streams::NIMSFOREST_STREAMS;
 
 pub use crate::servers::engine::nimsforest::stream_names::{
-    DECOMPOSER, HELD, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL,
+    DECOMPOSER, HOLDER_MANAGED_STREAMS, HUMUS, RIVER, SOIL,
 };
-
-/// The subjects on which `HELD` announces each message that it has stored. A subscription to the stream's own subjects
-/// would keep publishers from getting `no responders` while the stream is unavailable.
-pub(super) const STORED_NOTICE_SUBJECTS: &str = "_HELD.>";
 
 /// Timeout of a JetStream query about NimsForest's streams. No response arrives during a leader change, so retrying is
 /// faster than waiting.
@@ -43,6 +40,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONSUMER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to wait for the responses to consumer delete requests, which take milliseconds if they come at all.
 const DELETE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Time for which the creation of a stream is retried. It covers an election, and the delay with which the meta leader learns
+/// the tags of a new server.
+const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const PROMPT_INTERVAL: Duration = Duration::from_millis(40);
 
@@ -228,8 +228,8 @@ pub async fn advance_humus_to_decomposer(nats: &NatsClient) -> NatsResult<()> {
     Ok(())
 }
 
-/// Creates NimsForest's streams with the configuration that it would use itself, and the holding stream, each with
-/// `replicas` replicas. Existing streams are not changed.
+/// Creates NimsForest's streams with the configuration that it would use itself, each with `replicas` replicas.
+/// Existing streams are not changed.
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
@@ -243,8 +243,42 @@ pub async fn create_streams(nats: &NatsClient, replicas: usize) -> NatsResult<()
     Ok(())
 }
 
+/// Creates those of NimsForest's streams that are missing, with one replica on `node`.
+///
+/// NimsForest would create them before the meta leader counts its server as online, which puts them on the witness. It then
+/// fails to start while they are being moved.
+pub(super) async fn ensure_streams_on(nats: &NatsClient, node: &str) -> NatsResult<()> {
+    for (name, config) in stream_configs(1) {
+        ensure_stream_on(nats, name, &config, node).await?;
+    }
+    Ok(())
+}
+
+/// Creates the stream `name` on `node` unless it exists.
+pub(super) async fn ensure_stream_on(
+    nats: &NatsClient,
+    name: &str,
+    config: &Value,
+    node: &str,
+) -> NatsResult<()> {
+    let attempt = async || {
+        match hedge_request(|| fetch_stream(nats, name)).await? {
+            Some(stream) if !stream.has_placement => return Ok(()),
+            Some(_) => {}
+            None => {
+                let mut placed = config.clone();
+                placed["placement"] = json!({"tags": [node_tag(node)]});
+                request(nats, &format!("STREAM.CREATE.{name}"), &placed).await?;
+            }
+        }
+        // With the placement, the stream could not be scaled up.
+        release_placement(nats, name).await
+    };
+    Poller::new(CREATION_TIMEOUT, RETRY_DELAY).until(attempt).await
+}
+
 /// Returns the name and configuration of each of [`NIMSFOREST_STREAMS`].
-pub(super) fn stream_configs(replicas: usize) -> [(&'static str, Value); 4] {
+fn stream_configs(replicas: usize) -> [(&'static str, Value); 3] {
     let nanoseconds = |hours: u64| hours * 3_600_000_000_000;
     let river = json!({
         "name": RIVER, "subjects": ["river.>"], "retention": "workqueue", "storage": "file", "discard": "old",
@@ -260,7 +294,7 @@ pub(super) fn stream_configs(replicas: usize) -> [(&'static str, Value); 4] {
         "retention": "limits", "storage": "file", "discard": "new", "max_msgs_per_subject": 10,
         "allow_direct": true, "deny_delete": true, "allow_rollup_hdrs": true, "num_replicas": replicas,
     });
-    [(RIVER, river), (HUMUS, humus), (SOIL, soil), (HELD, holding_stream_config(replicas))]
+    [(RIVER, river), (HUMUS, humus), (SOIL, soil)]
 }
 
 /// Sends a JetStream API request and parses the response. Returns `None` if the server reports the error `not_found`.
@@ -280,19 +314,6 @@ async fn request_optional<T: DeserializeOwned>(
 pub(super) async fn request(nats: &NatsClient, subject: &str, body: &Value) -> NatsResult<Value> {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     nats.request(&format!("$JS.API.{subject}"), body.into(), QUERY_TIMEOUT).await
-}
-
-/// Returns the configuration of `HELD`.
-///
-/// The stream has no limits of its own. It empties only while NimsForest runs, and NimsForest starts only after the
-/// stream has accepted the backlog of `RIVER`, so a full stream would block both.
-pub(super) fn holding_stream_config(replicas: usize) -> Value {
-    let subjects = [HELD_OLD_PREFIX, HELD_NEW_PREFIX].map(|prefix| format!("{prefix}{RIVER_SUBJECTS}"));
-    json!({
-        "name": HELD, "description": "Messages that wait until NimsForest can process them", "subjects": subjects,
-        "retention": "workqueue", "storage": "file", "num_replicas": replicas,
-        "republish": {"src": "held.>", "dest": STORED_NOTICE_SUBJECTS, "headers_only": true},
-    })
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! Accompanies each NimsForest process, in a forest of any size. It helps the process through its start, and has
-//! the leaders of its output streams kept on its node. It drains and stops the process if an operation suspends it or its
-//! observers are gone. The usual start follows.
+//! Accompanies each NimsForest process, in a forest of any size. It helps the process through its start, has it fed, and has
+//! the leaders of its output streams kept on its node. It stops the process if an operation suspends it, its observers are
+//! gone or its work has stalled. The usual start follows.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -11,10 +11,10 @@ use forest_core::streams::BUILT_IN_SUBJECTS;
 use forest_jetstream::client::CachedNatsClient;
 use tokio::sync::{mpsc, watch};
 
-use super::drain::remote;
 use super::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid};
 use super::output_leaders::OutputLeaderKeeper;
 use super::planned_stop::{self, NextStart};
+use super::queue::feeder;
 use super::{startup_requests, streams};
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
@@ -26,6 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of consecutive checks that must miss an observer. A consumer's new leader needs a moment to see its subscriber.
 const MISSING_THRESHOLD: u32 = 3;
+/// Time without progress after which NimsForest is restarted. Its AI clients have no timeout.
+const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Runs until the agent exits. `events` receives the cause of each stop.
 pub(super) async fn run_watchdog(
@@ -40,11 +42,12 @@ pub(super) async fn run_watchdog(
         let pid = nimsforest_pid(&observed.borrow());
         let mut latest = observed.clone();
         let accompany = async {
-            if let Some(pid) = pid {
-                observers.begin_run();
+            let Some(pid) = pid else { return std::future::pending().await };
+            observers.begin_run();
+            let stop_when_due = async {
                 let cause = tokio::select! {
-                    never = serve_run(pid, &restarts.context, &restarts.streams, &events) => match never {},
                     () = follow_run(settings, pid, latest.clone(), &mut observers) => "its observers on RIVER are missing",
+                    () = wait_for_stall(&restarts.context) => "its work has made no progress for five minutes",
                     () = wait_for(&mut latest, |observed| observed.share.suspends_nimsforest()) => {
                         "an operation changes its streams"
                     }
@@ -54,15 +57,16 @@ pub(super) async fn run_watchdog(
                 // Sending fails only while the agent shuts down.
                 let _ = events.send(format!("stopping NimsForest (pid {pid}), because {cause}"));
                 restarts.prepare_unattended().await;
+                let next_start = NextStart::Unprepared;
                 planned_stop::stop_when_idle(
                     &supervisor_tx,
-                    &latest,
+                    &restarts.context,
                     pid,
                     STORE_CLOSE_TIMEOUT,
-                    NextStart::Unprepared,
+                    next_start,
                 );
-            }
-            std::future::pending::<()>().await;
+            };
+            tokio::join!(stop_when_due, serve_run(pid, &restarts.context, &restarts.streams, &events));
         };
 
         tokio::select! {
@@ -102,7 +106,7 @@ async fn follow_run(
             && let Ok(consumers) = streams::fetch_observers(&nats).await
             && let Ok(decomposer) = streams::fetch_decomposer(&nats).await
             // A planned stop deletes the observers.
-            && !observed.borrow().nimsforest.drain.is_stopping(pid)
+            && !observed.borrow().nimsforest.queue.is_stopping(pid)
         {
             // A stream that was restored by hand has the observers of an earlier run, to which nothing subscribes.
             let bound = consumers.iter().filter(|consumer| consumer.push_bound).count();
@@ -114,7 +118,13 @@ async fn follow_run(
     }
 }
 
-/// Places the leaders and serves requests for a drain, from the end of the start of the process `pid`.
+async fn wait_for_stall(context: &NodeContext) {
+    let queue = context.observed.borrow().nimsforest.queue.clone();
+    let has_stalled = async || queue.longest_stall().is_some_and(|(_, time)| time >= STALL_TIMEOUT);
+    Poller::without_timeout(CHECK_INTERVAL).until_true(has_stalled).await;
+}
+
+/// Feeds the process `pid` and places the leaders, from the end of its start.
 async fn serve_run(
     pid: u32,
     context: &NodeContext,
@@ -125,23 +135,16 @@ async fn serve_run(
     let address = wait_for_client_address(&observed, pid).await;
     wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)).await;
 
-    // The keeper resumes the input when it starts, and so must not run during a drain.
-    let drain = observed.borrow().nimsforest.drain.clone();
+    // A planned stop moves the leaders away.
+    let queue = observed.borrow().nimsforest.queue.clone();
     let keep_leaders = async {
-        loop {
-            drain.wait_for_draining_pid(|draining| draining != Some(pid)).await;
-            tokio::select! {
-                biased;
-                () = drain.wait_for_draining_pid(|draining| draining == Some(pid)) => {}
-                never = Box::pin(OutputLeaderKeeper::new(address, context, gatherer, events).run()) => match never {},
-            }
+        tokio::select! {
+            biased;
+            () = queue.wait_for_stop(pid) => {}
+            never = Box::pin(OutputLeaderKeeper::new(address, context, gatherer, events).run()) => match never {},
         }
     };
-
-    tokio::select! {
-        never = keep_leaders => never,
-        never = remote::serve(address, context.settings.node.as_str(), &drain, pid) => never,
-    }
+    tokio::join!(keep_leaders, Box::pin(feeder::feed(pid, address, context))).1
 }
 
 async fn wait_for_client_address(observed: &watch::Receiver<ObservedNodeState>, pid: u32) -> SocketAddr {

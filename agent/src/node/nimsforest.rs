@@ -1,13 +1,11 @@
 //! The observed state of the NimsForest application on this node: its role, startup progress and past runs.
 
-pub mod drain;
-pub mod relay;
+pub mod queue;
 pub mod role;
 pub mod runs;
 pub mod startup;
 pub mod store_sync;
 pub mod webhooks;
-pub mod work;
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -15,13 +13,11 @@ use std::time::Instant;
 use forest_core::health::NimsforestStartResult;
 
 use crate::config::AgentSettings;
-use crate::node::nimsforest::drain::NimsforestDrainHandle;
-use crate::node::nimsforest::relay::HeldMessageRelayHandle;
+use crate::node::nimsforest::queue::EventQueueHandle;
 use crate::node::nimsforest::role::{DesiredNimsforestRole, FailoverStatusReceiver};
 use crate::node::nimsforest::runs::{NimsforestApplicationProbeResult, NimsforestRunHistory};
 use crate::node::nimsforest::store_sync::StoreSyncStatus;
 use crate::node::nimsforest::webhooks::WebhookHandle;
-use crate::node::nimsforest::work::NimsforestWorkHandle;
 use crate::node::{ObservedEngine, ObservedShare};
 use crate::servers::engine::EngineProperties;
 
@@ -32,12 +28,8 @@ pub struct ObservedNimsforest {
     pub failover_status: FailoverStatusReceiver,
     /// Run history of NimsForest on this node.
     pub runs: NimsforestRunHistory,
-    /// Handle of the task that releases held messages to NimsForest.
-    pub relay: HeldMessageRelayHandle,
-    /// Handle of the drain that precedes a planned stop.
-    pub drain: NimsforestDrainHandle,
-    /// The work in NimsForest's memory, and the warning about its loss.
-    pub work: NimsforestWorkHandle,
+    /// Handle of the task that feeds NimsForest its events.
+    pub queue: EventQueueHandle,
     /// Status of the task that syncs NimsForest's store.
     pub store_sync: StoreSyncStatus,
     /// Handle of the service that accepts and delivers webhooks.

@@ -13,7 +13,7 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{
     AcmeReport, AgentStep, EngineLoad, HealthCheckName, JetStreamUsageReport, MachineBootReport,
-    NimsforestDrainProgress, NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck,
+    NimsforestEventsReport, NimsforestRole, NimsforestStartResult, NotificationReport, PerHealthCheck,
     ScheduledVerificationReport,
 };
 use forest_core::keys::OperatorPublicKey;
@@ -136,10 +136,10 @@ pub struct ClusterStatus {
     pub applied_document: Option<SignedDocumentVersion>,
     /// The result of NimsForest's last start on this node.
     pub nimsforest_start: Option<NimsforestStartResult>,
-    /// NimsForest's progress while a planned stop waits for it.
-    pub nimsforest_drain: Option<NimsforestDrainProgress>,
-    /// Time at which the oldest message that waits for NimsForest was stored.
-    pub oldest_held_at: Option<Instant>,
+    /// NimsForest's events, if it is the engine.
+    pub nimsforest_events: Option<NimsforestEventsReport>,
+    /// Time at which the oldest event that NimsForest has and has not finished was stored.
+    pub oldest_open_event: Option<Timestamp>,
     /// The signed document that this node follows.
     pub signed_document: Option<AcceptedDocument>,
     /// Whether that document has an unfinished operation, although no command holds the operation lock.
@@ -212,6 +212,8 @@ pub struct HealthCheckResult {
     pub peers: Option<Vec<PeerReachabilityResult>>,
     /// Members that the meta leader reports as not current, set only for `nats:jetstream`.
     pub not_current: Vec<String>,
+    /// The warnings that `fault` would hide.
+    pub other_warnings: Vec<Fault>,
 }
 
 /// A value that a health check measured.
@@ -283,6 +285,7 @@ impl HealthCheckResult {
             checked_at: Some(at),
             peers: None,
             not_current: Vec::new(),
+            other_warnings: Vec::new(),
         }
     }
 

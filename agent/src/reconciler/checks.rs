@@ -78,9 +78,12 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     if let Some(result) = nimsforest::check_not_ready(inputs) {
         return result;
     }
-    if let Some(fault) = engine_process_fault(inputs) {
+    if let Some((fault, other_warnings)) = rank_faults(engine_process_faults(inputs)) {
         let severity = if status.pid().is_some() { HealthStatus::Warn } else { HealthStatus::Fail };
-        let result = HealthCheckResult::from_fault(severity, &fault, pid, inputs.now);
+        let result = HealthCheckResult {
+            other_warnings,
+            ..HealthCheckResult::from_fault(severity, &fault, pid, inputs.now)
+        };
         return if is_pending_fault(inputs, &fault) { result.in_progress() } else { result };
     }
 
@@ -117,17 +120,21 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     }
 }
 
-/// Returns the fault of the engine process, preferring the most direct cause.
-fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+/// Returns the faults of the engine process, the most direct cause first.
+fn engine_process_faults(inputs: &HealthCheckInputs<'_>) -> Vec<Fault> {
     let status = inputs.engine;
     if status.ignores_sigterm && matches!(status.phase, ChildProcessPhase::Stopping { .. }) {
         let message = "the engine is still running after SIGTERM";
-        return Some(Fault::new(Reason::EngineIgnoresTerm, message));
+        return vec![Fault::new(Reason::EngineIgnoresTerm, message)];
     }
-    if status.pid().is_some() { running_engine_fault(inputs) } else { stopped_engine_fault(inputs) }
+    if status.pid().is_some() {
+        running_engine_faults(inputs)
+    } else {
+        Vec::from_iter(stopped_engine_fault(inputs))
+    }
 }
 
-fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+fn running_engine_faults(inputs: &HealthCheckInputs<'_>) -> Vec<Fault> {
     let status = inputs.engine;
     let nimsforest = &inputs.observed.nimsforest;
 
@@ -141,7 +148,7 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     ];
     let dependency_fault = steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
 
-    first_by_severity([
+    let of_process = [
         // A vanished store also makes writes fail, which no restart would cure.
         inputs.observed.vanished_store.and_then(|_| failed_step_fault(inputs, ReconcileStepName::DataDir)),
         hang_fault(inputs),
@@ -149,17 +156,26 @@ fn running_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         dependency_fault,
         inputs.disk_warning.cloned(),
         inputs.observed.panic.clone(),
-        nimsforest.work.loss_fault(),
-        configured_engine(inputs.settings).find_warning(&status.run_log.lines),
-        log_flood_fault(status),
-        nimsforest.runs.unrecognized_version_fault(),
-        nimsforest.runs.startup().and_then(|startup| startup.fault.clone()),
+    ];
+    let mut faults: Vec<_> = of_process.into_iter().flatten().collect();
+
+    if nimsforest.runs.pid().is_some() {
+        faults.extend(nimsforest.queue.faults());
+    }
+    faults.extend(configured_engine(inputs.settings).find_warnings(&status.run_log.lines));
+    faults.extend(log_flood_fault(status));
+    faults.extend(nimsforest.runs.unrecognized_version_fault());
+    faults.extend(nimsforest.runs.startup().into_iter().flat_map(|startup| startup.faults.clone()));
+
+    let of_services = [
         nimsforest::no_failover_fault(inputs),
         nimsforest.webhooks.listen_fault(),
         nimsforest.webhooks.stored_faults().refused,
         nimsforest.webhooks.stored_faults().waiting,
         nimsforest.webhooks.unfit_fault(inputs.now),
-    ])
+    ];
+    faults.extend(of_services.into_iter().flatten());
+    faults
 }
 
 /// Returns why the engine is not running.
@@ -191,14 +207,16 @@ fn stopped_engine_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         .or_else(|| fault_from_step(ReconcileStepName::Address))
 }
 
-/// Returns the first of `faults` that is not advisory, or else the first advisory one. Commands do not wait for an
-/// advisory warning, so it must not hide another problem. Nor may it hide lost work, which is reported only briefly.
-fn first_by_severity(faults: impl IntoIterator<Item = Option<Fault>>) -> Option<Fault> {
-    let rank = |fault: &Fault| {
-        let is_loss = matches!(fault.reason, Reason::NimsforestWriteLost | Reason::NimsforestWorkLost);
-        (fault.reason.is_advisory(), !is_loss)
-    };
-    faults.into_iter().flatten().min_by_key(rank)
+/// Returns the main one of a check's `faults`, and the warnings that it would hide. Commands do not wait for an advisory
+/// warning, so the main fault is the first that is not advisory. Other such faults of a server are its consequences.
+fn rank_faults(mut faults: Vec<Fault>) -> Option<(Fault, Vec<Fault>)> {
+    faults.sort_by_key(|fault| fault.reason.is_advisory());
+    let mut faults = faults.into_iter();
+    let main = faults.next()?;
+
+    let has_own_cause =
+        |fault: &Fault| fault.reason.is_advisory() || fault.reason.code().starts_with("nimsforest_");
+    Some((main, faults.filter(has_own_cause).collect()))
 }
 
 fn log_flood_fault(engine: &ChildProcessStatus) -> Option<Fault> {
@@ -322,25 +340,22 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         base_result.status = base_result.status.min(HealthStatus::Warn);
     }
 
-    let fault = match base_result.reason {
+    let faults = match base_result.reason {
         // Without a leader, a fault that keeps the witness from running is the more direct cause.
-        Some(Reason::JetstreamNoLeader) => witness_fault(inputs)
-            .filter(|fault| fault.reason != Reason::WitnessDown)
-            .or_else(|| quorum_lost_fault(inputs)),
-        None => first_by_severity([
+        Some(Reason::JetstreamNoLeader) => vec![
+            witness_fault(inputs)
+                .filter(|fault| fault.reason != Reason::WitnessDown)
+                .or_else(|| quorum_lost_fault(inputs)),
+        ],
+        None => vec![
             step_fault(inputs, ReconcileStepName::Leave),
             inputs.observed.nimsforest.store_sync.fault(inputs.now),
             nimsforest::under_replicated_fault(&inputs.observed.nimsforest),
             not_member_fault(inputs),
             lagging_members_fault(&inputs.observed.cluster.view),
             witness_fault(inputs),
-            if inputs.observed.share.suspends_nimsforest() {
-                None
-            } else {
-                nimsforest::held_messages_fault(&inputs.observed.nimsforest, inputs.now)
-            },
-        ]),
-        Some(_) => None,
+        ],
+        Some(_) => Vec::new(),
     };
 
     // Use the leader's member count, because a stale follower may still count removed members.
@@ -350,9 +365,12 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     };
     let observed_value = members.map_or(base_result.observed_value, HealthCheckMeasurement::Count);
 
-    let Some(fault) = fault else { return HealthCheckResult { observed_value, ..base_result } };
+    let Some((fault, other_warnings)) = rank_faults(faults.into_iter().flatten().collect()) else {
+        return HealthCheckResult { observed_value, ..base_result };
+    };
     let mut result =
         HealthCheckResult::warn(&fault, observed_value, base_result.checked_at.unwrap_or(inputs.now));
+    result.other_warnings = other_warnings;
     if fault.reason == Reason::MemberNotCurrent {
         result.not_current = members_not_current(&inputs.observed.cluster.view);
     }

@@ -9,7 +9,8 @@ use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::time::round_to_seconds;
 use forest_core::health::{
-    AgentStep, JetStreamUsageReport, MachineBootReport, NimsforestRole, ReconcileStepName,
+    AgentStep, JetStreamUsageReport, MachineBootReport, NimsforestEventsReport, NimsforestRole,
+    ReconcileStepName,
 };
 use forest_core::nats::jetstream_config::JetStreamSyncPolicy;
 use forest_core::output::{EventStatus, EventSubject};
@@ -26,6 +27,7 @@ use crate::node::{
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::events::{NodeEvent, NodeEventDetector, NodeEventInputs};
+use crate::reconciler::state_machine::ReconcileStepState;
 use crate::reconciler::systemd;
 use crate::servers::engine::EngineProperties;
 
@@ -137,7 +139,7 @@ impl NodeStatusPublisher {
                 cpu_history,
             },
             role: nimsforest_role(inputs),
-            // A starting NimsForest would acknowledge messages and lose them.
+            // Until `RIVER` is a queue, a starting NimsForest would acknowledge messages and lose them.
             proxy_target: proxy_target(inputs)
                 .filter(|target| inputs.observed.nimsforest.runs.serving_pid() == Some(target.pid)),
             checks,
@@ -155,8 +157,8 @@ impl NodeStatusPublisher {
                 applied_document: inputs.observed.applied_document(),
                 server_config: inputs.observed.server_config_progress(),
                 nimsforest_start: inputs.observed.nimsforest.start_result(),
-                nimsforest_drain: inputs.observed.nimsforest.drain.progress(),
-                oldest_held_at: inputs.observed.nimsforest.relay.oldest_held_at(),
+                nimsforest_events: nimsforest_events(inputs),
+                oldest_open_event: inputs.observed.nimsforest.queue.oldest_open_event(),
                 signed_document: inputs.observed.share.document.clone(),
                 has_interrupted_operation: inputs
                     .observed
@@ -235,6 +237,25 @@ fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
 
 /// Returns this node's NimsForest role. Until a newly started agent has read the leader lease, only a node that runs
 /// NimsForest is active. The founder may be a standby by then, and a restart would wait for NimsForest to return to it.
+fn nimsforest_events(inputs: &HealthCheckInputs<'_>) -> Option<NimsforestEventsReport> {
+    if !EngineProperties::of(inputs.settings).has_standby_server {
+        return None;
+    }
+
+    // A server keeps its mapping until its step has reloaded it.
+    let is_in_sync = |step| {
+        inputs
+            .machine
+            .record(step)
+            .is_some_and(|record| matches!(record.state, ReconcileStepState::InSync(_)))
+    };
+    let steps = [ReconcileStepName::Engine, ReconcileStepName::Witness, ReconcileStepName::Ingress];
+    let uses_holding_stream = !inputs.observed.share.queues_events() || !steps.into_iter().all(is_in_sync);
+
+    let report = inputs.observed.nimsforest.queue.report(nimsforest_role(inputs) == NimsforestRole::Active);
+    Some(NimsforestEventsReport { uses_holding_stream, ..report })
+}
+
 fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
     if !EngineProperties::of(inputs.settings).has_standby_server {
         return NimsforestRole::None;

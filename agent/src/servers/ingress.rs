@@ -75,7 +75,7 @@ impl IngressServerLaunchInputs<'_> {
                 certificate,
                 limits: settings.ingress.limits,
                 rules: IngressSubjectRules {
-                    mapping: engine.subject_mapping,
+                    mapping: options.event_mapping(),
                     denied: engine.internal_subjects,
                 },
                 monitor: ingress_monitor_address(settings),

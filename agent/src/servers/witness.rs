@@ -21,7 +21,7 @@ use crate::servers::engine::nats_config::{
 use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::tls_files::ServerTlsFiles;
-use crate::servers::engine::{EngineProperties, config_files, nats_server};
+use crate::servers::engine::{config_files, nats_server};
 
 /// Returns the path of the witness's configuration file.
 pub fn config_path(settings: &AgentSettings) -> PathBuf {
@@ -104,9 +104,7 @@ impl QuorumWitnessLaunchInputs<'_> {
             .run_as(self.settings.engine.user.as_deref(), Some(&store_dir));
         ServerLaunchSpec {
             command,
-            config: config
-                .render_with(options)
-                .with_subject_mapping(EngineProperties::of(self.settings).subject_mapping),
+            config: config.render_with(options),
             config_path,
             extra_files: Vec::new(),
         }

@@ -184,6 +184,9 @@ impl ClusterRecordStore {
         if self.can_use_named_accounts()? {
             record = record.and_then(|record| record.with_named_accounts());
         }
+        if EngineProperties::of(settings).has_standby_server {
+            record = record.and_then(|record| record.with_event_queue());
+        }
 
         let planted = document.membership.in_state(MemberState::Joining);
         // A pair bootstrap relies on the generated configuration of the first two servers.

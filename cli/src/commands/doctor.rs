@@ -107,6 +107,8 @@ impl DoctorArgs {
             ));
         }
 
+        let exits =
+            diagnosis.notices.iter().filter(|notice| notice.reason.known() == Some(Reason::NimsforestExited));
         let output = DoctorOutput {
             forest_id: id.as_str(),
             findings: &diagnosis.problems,
@@ -115,7 +117,7 @@ impl DoctorArgs {
                 .flat_map(|health| &health.problems)
                 .filter(|problem| problem.is_notice())
                 .collect(),
-            notes,
+            notes: notes.into_iter().chain(exits.map(Problem::describe)).collect(),
             backup: BackupHealthReport::combine(state.reports()),
         };
         let result = CliCommandResult::new(&output, text);

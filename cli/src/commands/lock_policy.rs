@@ -69,6 +69,7 @@ impl Command {
             | Self::Events(_)
             | Self::Notify(_)
             | Self::Open(_)
+            | Self::Parked(_)
             | Self::Logs(_)
             | Self::Ssh(_)
             | Self::Connect(_)

@@ -23,6 +23,7 @@ mod nested;
 mod notify;
 mod open;
 mod operator;
+mod parked;
 mod plant;
 mod promote;
 mod rebalance;
@@ -115,6 +116,9 @@ pub enum Command {
     Stream(nested::StreamCommand),
     /// Open a shell on a node, or run a command there
     Ssh(ssh::NodeShellArgs),
+    /// Show, replay or discard events that NimsForest could not finish
+    #[command(subcommand)]
+    Parked(parked::ParkedCommand),
     /// Send a test notification and a heartbeat to the URLs in the spec
     Notify(notify::TestNotificationsArgs),
     /// List, deliver or discard webhooks stored during a failover
@@ -205,6 +209,9 @@ async fn dispatch(command: Command, cx: &CliCommandContext<'_>) -> CommandResult
         Command::List => list::run(cx),
         Command::Status(args) => args.run_or_watch(cx).await,
         Command::Backup(command) => backup::run(&command, cx).boxed_local().await,
+        Command::Parked(command) => {
+            cx.with_forest(command.forest(), Manage, |forest| command.run(forest, cx)).await
+        }
         Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Doctor(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Notify(args) => cx.with_forest(&args.forest, Manage, |forest| notify::run(forest, cx)).await,

@@ -18,10 +18,10 @@ pub struct PromoteStandbyNodeArgs {
     pub forest: String,
     /// Node or host that should run NimsForest
     pub node: String,
-    /// Whether to act, and whether to stop a NimsForest that has not finished its work
+    /// Whether to act, and whether to accept a loss of data
     #[command(flatten)]
     pub safety: DataSafetyArgs,
-    /// How long to wait while NimsForest's work makes no progress, and for it to switch over to the node
+    /// How long to wait for NimsForest to switch over to the node
     #[command(flatten)]
     pub timeout: TimeoutArg,
 }

@@ -97,6 +97,7 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<UserListOutput<'_>>("user-list", "morpheus user list"),
     output::<UserShowOutput<'_>>("user-show", "morpheus user show"),
     output::<notify::NotifyOutput>("notify", "morpheus notify"),
+    output::<agent::ParkedEventsOutput>("parked", "morpheus parked, forest-agent parked"),
     output::<verify::VerifyOutput<'_>>("verify", "morpheus stream verify"),
     output::<agent::WebhookDeliveryOutput>(
         "webhooks-deliver",

@@ -51,9 +51,6 @@ fn step_before_resume(reason: Reason) -> Option<&'static str> {
         Reason::HetznerProtected => "disable the protection in the Hetzner console",
         Reason::HetznerSlow | Reason::StorageboxLocked => "check the Hetzner console",
         Reason::HetznerUnreachable => "check this machine's network",
-        Reason::NimsforestBusy => {
-            "wait until that work has ended, or add --accept-data-loss to the next command"
-        }
         Reason::ReplicasBehind => "check the replicas with `morpheus stream list FOREST`",
         Reason::RestoreFailed | Reason::RestoreRefused => "fix the reported problem",
         Reason::UploadFailed => "check the share's free space and permissions and this machine's network",

@@ -1,7 +1,7 @@
 //! Observes NimsForest before and after an operation that touches its streams.
 //!
 //! ```text
-//! sign the record ──► the agent drains and stops it ──► act ──► sign the result ──► the agent starts it ──► it works
+//! sign the record ──► the agent lets it finish and stops it ──► act ──► sign the result ──► the agent starts it ──► it works
 //! ```
 //!
 //! morpheus sends no request for this. The agents follow the signed record, so a failover, a reboot or a killed command

@@ -18,7 +18,7 @@ use forest_core::rpc::{self, SnapshotLocation, UnlockedSnapshot};
 use forest_core::signed_document::{ClosedPorts, ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::MachineProviderKind;
 use forest_core::streams::restore::{DisplacedMessages, PlannedStreamRestore, StreamRestoreAction};
-use forest_core::streams::{HELD, format_count, format_name_list};
+use forest_core::streams::{HELD, RIVER, format_count, format_name_list};
 
 use crate::binaries::upgrade_check::node_server_version;
 use crate::error::CliError;
@@ -93,14 +93,15 @@ pub(super) async fn check_restore(
         return Err(error);
     }
 
-    if keeps_holding_stream(executor, restore, &backup)
-        && let Some(held) = backup.snapshots.iter().find(|snapshot| snapshot.stream.name == HELD)
-    {
-        summary.notes.push(format!(
-            "{HELD} is kept, so what clients publish once NimsForest has stopped is processed afterwards; only \
-             --stream {HELD} restores its copy, which has {}",
-            format_count(held.stream.messages, "message")
-        ));
+    for UnlockedSnapshot { stream, .. } in &backup.snapshots {
+        let name = &stream.name;
+        if is_kept(name, executor, restore, &backup) && (name == RIVER || stream.messages > 0) {
+            summary.notes.push(format!(
+                "{name} is kept, so that the events which wait for NimsForest now are processed afterwards; only --stream \
+                 {name} restores its copy, which has {}",
+                format_count(stream.messages, "event")
+            ));
+        }
     }
 
     for stream in &plan.streams {
@@ -446,10 +447,14 @@ fn restore_command(executor: &Executor<'_>, restore: &BackupRestore) -> String {
     words.join(" ")
 }
 
-/// Returns whether the forest's own `HELD` stays. It has what publishers send while NimsForest is suspended.
-fn keeps_holding_stream(executor: &Executor<'_>, restore: &BackupRestore, backup: &OpenedBackup) -> bool {
+/// Returns whether `stream` stays as it is, because it has the events that the forest has accepted and NimsForest has not
+/// finished.
+fn is_kept(stream: &str, executor: &Executor<'_>, restore: &BackupRestore, backup: &OpenedBackup) -> bool {
     let is_own_backup = executor.document.instance == backup.manifest.backup.instance;
-    executor.runs_nimsforest() && is_own_backup && restore.streams.is_empty()
+    [RIVER, HELD].contains(&stream)
+        && executor.runs_nimsforest()
+        && is_own_backup
+        && restore.streams.is_empty()
 }
 
 /// Returns where the node reads the files of `backup`. This machine sends them unless the node can read them itself.
@@ -480,9 +485,8 @@ async fn restore_request<'b>(
         SnapshotLocation::Caller => RpcFileAccess::Read(repository, snapshots),
         _ => RpcFileAccess::None,
     };
-    let is_restored = |snapshot: &&UnlockedSnapshot| {
-        snapshot.stream.name != HELD || !keeps_holding_stream(executor, restore, backup)
-    };
+    let is_restored =
+        |snapshot: &&UnlockedSnapshot| !is_kept(&snapshot.stream.name, executor, restore, backup);
     let request = rpc::PlanRestore {
         snapshots: snapshots.iter().filter(is_restored).cloned().collect(),
         location,

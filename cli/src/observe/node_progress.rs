@@ -33,7 +33,6 @@ struct NodeProgress {
     initial_bytes: Option<u64>,
     most_bytes: u64,
     reports_lagging_replicas: bool,
-    drain_steps: Option<u64>,
 }
 
 impl NodeProgressWatch {
@@ -47,9 +46,7 @@ impl NodeProgressWatch {
         let is_reloading = node.record_reload(report);
         let has_grown = node.record_store_size(report);
 
-        if let Some(description) = node.record_drain(report) {
-            Some(description)
-        } else if node.record_store_load(report) {
+        if node.record_store_load(report) {
             Some(report.checks[HealthCheckName::NatsServer].cause().to_owned())
         } else if is_reloading {
             Some("a server is still reloading its configuration".to_owned())
@@ -72,13 +69,6 @@ impl NodeProgressWatch {
 }
 
 impl NodeProgress {
-    /// Describes NimsForest's work before a planned stop, if that has advanced. The agent limits such a wait.
-    fn record_drain(&mut self, report: &HealthReport) -> Option<String> {
-        let drain = report.nimsforest_drain.as_ref().filter(|drain| !drain.is_idle)?;
-        let has_advanced = self.drain_steps.replace(drain.steps) != Some(drain.steps);
-        if has_advanced { Some(drain.describe()) } else { None }
-    }
-
     /// Returns whether the engine is loading its store, and has not died of that too often.
     fn record_store_load(&mut self, report: &HealthReport) -> bool {
         if !report.checks[HealthCheckName::NatsServer].has_reason(Reason::StoreLoading) {
@@ -122,7 +112,7 @@ impl NodeProgress {
 #[cfg(test)]
 mod tests {
     use forest_basics::reason::HealthStatus;
-    use forest_core::health::{JetStreamUsageReport, NimsforestDrainProgress};
+    use forest_core::health::JetStreamUsageReport;
     use forest_core::streams::StreamHealthReport;
 
     use super::*;
@@ -140,20 +130,6 @@ mod tests {
         });
 
         assert_eq!(results, [true, true, true, true, false]);
-    }
-
-    #[test]
-    fn work_of_nimsforest_before_a_stop_is_progress_unless_it_stalls() {
-        let watch = NodeProgressWatch::default();
-        let mut probe = healthy_probe(1);
-
-        let results = [1, 2, 2].map(|steps| {
-            report_mut(&mut probe).nimsforest_drain =
-                Some(NimsforestDrainProgress { steps, ..Default::default() });
-            watch.observe(report_mut(&mut probe)).is_some()
-        });
-
-        assert_eq!(results, [true, true, false]);
     }
 
     #[tokio::test(start_paused = true)]

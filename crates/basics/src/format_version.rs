@@ -12,15 +12,20 @@ use serde_json::Value;
 
 /// The top-level key that holds the version.
 pub const KEY: &str = "format_version";
-/// The only version that this build reads and writes.
+/// The version of every file that has only one.
 pub const SUPPORTED_VERSION: u64 = 1;
 
 /// Error returned for a file that declares another format. Any node can write the value, so the message limits its
 /// length.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the file has format {found:.40}, but this build reads only format {}", SUPPORTED_VERSION)]
+#[error("the file has format {found:.40}, but this build reads only format {}", describe_supported(*.newest))]
 pub struct UnsupportedFormat {
     found: String,
+    newest: u64,
+}
+
+fn describe_supported(newest: u64) -> String {
+    if newest == SUPPORTED_VERSION { newest.to_string() } else { format!("{newest} and earlier ones") }
 }
 
 /// Checks a `version` as it is written in a file.
@@ -31,29 +36,31 @@ pub fn check(version: &str) -> Result<(), UnsupportedFormat> {
     if version.parse() == Ok(SUPPORTED_VERSION) {
         return Ok(());
     }
-    Err(UnsupportedFormat { found: version.to_owned() })
+    Err(UnsupportedFormat { found: version.to_owned(), newest: SUPPORTED_VERSION })
 }
 
 /// Checks the format that a JSON file declares. Invalid JSON passes, and is left to the file's own parser.
 ///
 /// # Errors
-/// Fails if [`KEY`] is present and is not the integer [`SUPPORTED_VERSION`].
-pub fn check_json(bytes: &[u8]) -> Result<(), UnsupportedFormat> {
+/// Fails if [`KEY`] is present and is not an integer from 1 to `newest`.
+pub fn check_json(bytes: &[u8], newest: u64) -> Result<(), UnsupportedFormat> {
     // Most files lack the key, which JSON can spell only literally or with Unicode escapes. They are read very often.
     if [KEY, "\\u"].iter().all(|text| memmem::find(bytes, text.as_bytes()).is_none()) {
         return Ok(());
     }
     let mut parser = serde_json::Deserializer::from_slice(bytes);
-    match (parser.deserialize_map(FormatVersionVisitor), parser.end()) {
-        (Ok(Some(version)), Ok(())) => Err(UnsupportedFormat { found: version.to_string() }),
+    match (parser.deserialize_map(FormatVersionVisitor { newest }), parser.end()) {
+        (Ok(Some(version)), Ok(())) => Err(UnsupportedFormat { found: version.to_string(), newest }),
         _ => Ok(()),
     }
 }
 
-/// Finds a `format_version` other than [`SUPPORTED_VERSION`] in the root object.
+/// Finds a `format_version` that is not supported in the root object.
 ///
 /// A derived `Deserialize` would fail on a repeated key, and the file would then pass as invalid JSON.
-struct FormatVersionVisitor;
+struct FormatVersionVisitor {
+    newest: u64,
+}
 
 impl<'de> Visitor<'de> for FormatVersionVisitor {
     type Value = Option<Value>;
@@ -67,7 +74,7 @@ impl<'de> Visitor<'de> for FormatVersionVisitor {
         while let Some(key) = root.next_key::<String>()? {
             if key == KEY {
                 let version: Value = root.next_value()?;
-                if version != SUPPORTED_VERSION {
+                if !version.as_u64().is_some_and(|version| (1..=self.newest).contains(&version)) {
                     unsupported = Some(version);
                 }
             } else {
@@ -84,7 +91,7 @@ mod tests {
 
     #[test]
     fn later_format_is_found_however_its_key_is_spelled() {
-        assert!(check_json(br#"{"format_version": 2}"#).is_err());
-        assert!(check_json(br#"{"format\u005fversion": 2}"#).is_err());
+        assert!(check_json(br#"{"format_version": 2}"#, 1).is_err());
+        assert!(check_json(br#"{"format\u005fversion": 2}"#, 1).is_err());
     }
 }

@@ -430,11 +430,6 @@ reasons! {
     /// unreachable or has just joined.
     NimsforestUnderReplicated = "nimsforest_under_replicated",
         "start the unreachable node; the streams are then scaled up automatically";
-    /// A message has waited in the holding stream for more than a minute. No NimsForest is operational, or the
-    /// agent on its node is stopped or behind.
-    NimsforestMessagesHeld = "nimsforest_messages_held",
-        "check that NimsForest and its agent run on the active node (see `morpheus status FOREST`); the messages \
-         are kept until then";
     /// A sync of NimsForest's store has failed within the last minute, so recent messages may not be on disk.
     StoreSyncFailed = "store_sync_failed",
         "check the disk of engine.data_dir with `df` and `journalctl -k`; with three or more nodes, run \
@@ -486,21 +481,35 @@ reasons! {
     NimsforestWebhooksWaiting = "nimsforest_webhooks_waiting",
         "if their number does not fall, find NimsForest's error with `morpheus logs FOREST`; the agent keeps trying, unless \
          you run `morpheus webhooks discard FOREST --waiting`";
-    /// A write of NimsForest to HUMUS or KV_SOIL got no response. NimsForest does not repeat it, so a task may be missing.
+    /// A write of NimsForest to KV_SOIL got no response. NimsForest does not repeat it, so only HUMUS may have that task.
     NimsforestWriteLost = "nimsforest_write_lost",
         "find the event in the engine's log, and send it again if SOIL lacks its result; the warning ends a minute after \
          the last such write";
-    /// A planned stop gave up, because NimsForest did not finish its work. It keeps running, and its input flows again.
-    NimsforestBusy = "nimsforest_busy",
-        "run the command again when that work has ended, or add --accept-data-loss to discard it";
-    /// NimsForest stopped while it was working. It queues its work in memory, so tasks or replies may be missing.
-    NimsforestWorkLost = "nimsforest_work_lost",
-        "send the events of the minutes before the stop again if their results or replies are missing; the warning ends \
-         after ten minutes";
-    /// NimsForest cannot decode a message in one of its streams, and receives it again without end.
+    /// NimsForest has made no progress with an event for two minutes, often because a request to the AI service hangs. After
+    /// five minutes, the agent restarts it, and the event is repeated.
+    NimsforestStalled = "nimsforest_stalled",
+        "wait for that restart, or run `morpheus node restart FOREST`; if it happens again, find the last component that \
+         got the event with `morpheus logs FOREST`";
+    /// Events were parked, because NimsForest cannot decode them, keeps exiting at them, or cannot store their results.
+    NimsforestEventsParked = "nimsforest_events_parked",
+        "read them with `morpheus parked show FOREST`; then fix the cause and run `morpheus parked replay FOREST`, or run \
+         `morpheus parked discard FOREST`";
+    /// A command names an event that is not parked.
+    NotParked = "not_parked", "run `morpheus parked list FOREST` for the ids";
+    /// RIVER has as many events as it may hold, and refuses further ones.
+    NimsforestQueueFull = "nimsforest_queue_full",
+        "wait until NimsForest has caught up; `nats stream subjects RIVER` shows which events wait, and `nats stream purge \
+         RIVER --subject SUBJECT` deletes some";
+    /// NimsForest's events do not stay stored until they are finished, so a stop or a crash can lose some.
+    NimsforestMayLoseEvents = "nimsforest_may_lose_events",
+        "upgrade every node with `morpheus upgrade FOREST --bundled-agent`, and run the build of NimsForest that \
+         docs/guides/nimsforest.md names";
+    /// NimsForest has stopped unexpectedly. Its next run repeats the events that it had not finished.
+    NimsforestExited = "nimsforest_exited", "if it happens again, find the cause with `morpheus logs FOREST`";
+    /// NimsForest cannot decode a message in HUMUS, and receives it again without end.
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
-        "find the message with `nats stream view RIVER` (or HUMUS) and delete it with `nats stream rmm STREAM \
-         SEQUENCE`; the warning ends a minute later";
+        "find the message with `nats stream view HUMUS` and delete it with `nats stream rmm HUMUS SEQUENCE`; the warning \
+         ends a minute later";
     /// This version of NimsForest does not log the end of its start, so the agent assumes that it works.
     NimsforestUntestedVersion = "nimsforest_untested_version",
         "test restarts and failover with this version before you rely on them, or install another release \

@@ -7,6 +7,7 @@
 
 use std::fmt;
 
+use forest_basics::format_version;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::secret::URL_SAFE_CHARS;
 use forest_basics::time::rfc3339;
@@ -27,6 +28,9 @@ mod leave;
 mod verify;
 
 const NAMED_ACCOUNTS_KEY: &str = "named_accounts";
+/// The format of the record of a NimsForest forest whose events are queued. Agents of release 0.1, which would accept events
+/// there and process none, cannot read it. Every other record has format 1.
+const EVENT_QUEUE_FORMAT: u64 = 2;
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
 #[must_use]
@@ -66,6 +70,8 @@ pub struct SharedClusterRecord {
     /// Whether clients are in the named default account, beside which others can exist. Otherwise they are in `$G`. The
     /// founder decides this once, because streams cannot follow their account to another name.
     pub has_named_accounts: bool,
+    /// Whether `RIVER` may keep NimsForest's events from its consumers, so that the agents feed them.
+    pub queues_events: bool,
     /// Whether the founder and a second node (the bootstrap peer) have yet to form the meta group. See
     /// [`Self::bootstrap_peer`].
     pub is_pair_bootstrap: bool,
@@ -120,6 +126,13 @@ impl ClusterRecordFile {
     #[must_use]
     pub fn with_named_accounts(&self) -> Option<Self> {
         self.with_fields([(NAMED_ACCOUNTS_KEY, true.into())])
+    }
+
+    /// Returns this record with [`SharedClusterRecord::queues_events`] set, or `None` if it is set already.
+    #[must_use]
+    pub fn with_event_queue(&self) -> Option<Self> {
+        self.record.as_ref().filter(|record| !record.queues_events)?;
+        self.with_fields([(format_version::KEY, EVENT_QUEUE_FORMAT.into())])
     }
 
     /// Assigns the witness to `node` if it is unassigned or assigned to the leaving node. The leaving node's witness
@@ -194,6 +207,8 @@ impl ClusterRecordFile {
 }
 
 impl SharedFile for ClusterRecordFile {
+    const NEWEST_FORMAT: u64 = EVENT_QUEUE_FORMAT;
+
     fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError> {
         Self::from_json(parse_object(bytes)?)
     }
@@ -234,6 +249,7 @@ fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, Corrup
         bootstrap_id: parse_url_safe(json.get("bootstrap_id"), "bootstrap_id")?,
         bootstrapped_at: json.get("bootstrapped_at").and_then(|time| time.as_str()?.parse().ok()),
         has_named_accounts: json.get(NAMED_ACCOUNTS_KEY).and_then(Value::as_bool).unwrap_or_default(),
+        queues_events: json.get(format_version::KEY).and_then(Value::as_u64) == Some(EVENT_QUEUE_FORMAT),
         is_pair_bootstrap: json.get(join_slots::BOOTSTRAP_PAIR_KEY) == Some(&Value::Bool(true)),
         witness,
         join_slots,

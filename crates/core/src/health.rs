@@ -6,6 +6,7 @@
 mod acme;
 mod backup;
 mod crash;
+mod events;
 mod jetstream;
 mod monitoring;
 mod roles;
@@ -33,6 +34,7 @@ use crate::spec::server_config::ServerConfigProgress;
 pub use acme::{AcmeCertificateReport, AcmeFailure, AcmeReport};
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
+pub use events::{NimsforestEventsReport, NimsforestExitReport, ParkCause};
 pub use jetstream::{JetStreamUsageReport, LowDiskReport};
 pub use monitoring::{
     ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,
@@ -100,11 +102,10 @@ pub struct HealthReport {
     pub role: NimsforestRole,
     /// The result of NimsForest's start on this node. `null` while it is starting, and on nodes that are not active.
     pub nimsforest_start: Option<NimsforestStartResult>,
-    /// NimsForest's progress while a planned stop waits for it on this node. It is absent at other times.
+    /// NimsForest's events. It is absent in forests without NimsForest, and for untrusted callers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub nimsforest_drain: Option<NimsforestDrainProgress>,
-    /// Age in seconds of the oldest message that waits in the stream `HELD` until NimsForest can process it. `null` if
-    /// no message waits, if the stream cannot be read, and in forests without NimsForest.
+    pub nimsforest_events: Option<NimsforestEventsReport>,
+    /// Age in seconds of the oldest event that NimsForest has on this node and has not finished, or `null` if there is none.
     pub oldest_held_message_seconds: Option<u64>,
     /// The load of the engine and of its machine.
     pub load: EngineLoad,
@@ -202,30 +203,6 @@ pub struct NimsforestStartResult {
     /// The reason why it keeps failing or runs without a part of its forest.yaml, or `null` if all of it is operational.
     /// The text is empty in a redacted report.
     pub error: Option<String>,
-}
-
-/// How far NimsForest is with the work that a planned stop waits for.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-pub struct NimsforestDrainProgress {
-    /// Whether it has finished.
-    pub is_idle: bool,
-    /// The components that are working, such as `nim chat`. The list is empty in a redacted report.
-    pub busy: Vec<String>,
-    /// Number of events that it has finished since its input was paused.
-    pub finished: u64,
-    /// A counter that grows unless the busy components are stalled.
-    pub steps: u64,
-}
-
-impl NimsforestDrainProgress {
-    /// Returns a line for the operator who waits.
-    #[must_use]
-    pub fn describe(&self) -> String {
-        let busy =
-            if self.busy.is_empty() { String::new() } else { format!("; busy: {}", self.busy.join(", ")) };
-        let finished = crate::streams::format_count(self.finished, "event");
-        format!("waiting for NimsForest to finish its work ({finished} done{busy})")
-    }
 }
 
 /// The SHA-256 digests of the binaries that a node runs, in hexadecimal. Each is `null` while it is unknown, and for
@@ -539,6 +516,20 @@ pub struct ReportedHealthCheckResult {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(min = 1))]
     pub not_current: Vec<String>,
+    /// The warnings of the check besides the one in `reason`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_warnings: Vec<OtherWarning>,
+}
+
+/// A warning that a check has besides its main problem.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OtherWarning {
+    /// The reason code.
+    pub reason: ReceivedReasonCode,
+    /// The problem, without advice.
+    pub cause: String,
+    /// The advice, or `null` if it is the usual one for the reason code.
+    pub remedy: Option<String>,
 }
 
 /// Connectivity from this node to one peer.
@@ -653,6 +644,7 @@ mod tests {
             remedy: None,
             peers: None,
             not_current: Vec::new(),
+            other_warnings: Vec::new(),
         }
     }
 

@@ -8,6 +8,7 @@
 mod clients;
 mod commands;
 mod endpoints;
+mod parked;
 mod webhooks;
 
 use forest_basics::error::ReportedError;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 pub use clients::*;
 pub use commands::*;
 pub use endpoints::*;
+pub use parked::*;
 pub use webhooks::*;
 
 /// The output of a command or request that failed without a result.

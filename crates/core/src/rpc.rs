@@ -33,9 +33,9 @@ use crate::backup::{BackupManifest, StoragePermissions};
 use crate::health::HealthReport;
 use crate::keys::NodePublicKey;
 use crate::output::{
-    CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, PinOutput, PromoteOutput, RejoinOutput,
-    RemountOutput, SelfReportOutput, UninstallOutput, WebhookDeliveryOutput, WebhookDiscardOutput,
-    WebhookListOutput,
+    CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, ParkedEventsOutput, PinOutput,
+    PromoteOutput, RejoinOutput, RemountOutput, SelfReportOutput, UninstallOutput, WebhookDeliveryOutput,
+    WebhookDiscardOutput, WebhookListOutput,
 };
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use crate::spec::ForestSpec;
@@ -133,6 +133,7 @@ agent_requests! {
     "deliver_webhooks/1": DeliverWebhooks -> WebhookDeliveryOutput,
     "discard_webhooks/1": DiscardWebhooks -> WebhookDiscardOutput,
     "promote/1": Promote -> PromoteOutput,
+    "parked_events/1": ParkedEvents -> ParkedEventsOutput,
     "leave/1": Leave -> LeaveOutput,
     "forget/1": Forget -> (),
     "rejoin/1": Rejoin -> RejoinOutput,

@@ -242,6 +242,25 @@ impl MonitoringClient {
         self.get_json(addr, CONNZ_PATH).await
     }
 
+    /// Returns the open connection `cid` of the server at `addr` with the counters of its subscriptions, if it exists.
+    ///
+    /// # Errors
+    /// Fails if no valid response arrives in time.
+    pub async fn connection(&self, addr: SocketAddr, cid: u64) -> NatsResult<Option<ConnzEntry>> {
+        let connz: Connz = self.get_json(addr, &format!("/connz?subs=detail&cid={cid}")).await?;
+        Ok(connz.connections.into_iter().next())
+    }
+
+    /// Fetches `/stacksz`, the stacks of all goroutines in the process of the server at `addr`.
+    ///
+    /// # Errors
+    /// Fails if no response arrives in time.
+    pub async fn stacks(&self, addr: SocketAddr) -> NatsResult<String> {
+        let url = format!("http://{}/stacksz", dial_address(addr));
+        let (_, body) = self.get_bytes(&url, MAX_LISTING_RESPONSE_BYTES).await?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
     /// Fetches `/connz` with the 256 connections that were closed last from the server at `addr`.
     ///
     /// # Errors

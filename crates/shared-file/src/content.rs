@@ -102,6 +102,8 @@ pub trait SharedFile: Clone {
     /// Whether a waiting updater tries its change before it queues an intent. Otherwise its caller must have seen that the
     /// file lacks the change.
     const TRIES_CHANGE_BEFORE_INTENT: bool = true;
+    /// The newest [format version](forest_basics::format_version) that [`Self::parse`] reads.
+    const NEWEST_FORMAT: u64 = forest_basics::format_version::SUPPORTED_VERSION;
 
     /// Parses the file's content.
     ///

@@ -10,13 +10,15 @@ use crate::backend::{
     BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
 };
 
-/// Fails with [`RegistryBackendErrorKind::UnknownFormat`] if `bytes`, the content of the file `path`, have another format.
+/// Fails with [`RegistryBackendErrorKind::UnknownFormat`] if `bytes`, the content of the file `path`, have a format newer
+/// than `newest_format`.
 pub(super) fn check_format_version(
     backend: &dyn RegistryBackend,
     path: &str,
     bytes: &[u8],
+    newest_format: u64,
 ) -> BackendResult<()> {
-    format_version::check_json(bytes).map_err(|err| RegistryBackendError {
+    format_version::check_json(bytes, newest_format).map_err(|err| RegistryBackendError {
         op: RegistryBackendOp::Read,
         path: backend.display_path(path),
         kind: RegistryBackendErrorKind::UnknownFormat,

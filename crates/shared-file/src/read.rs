@@ -159,7 +159,7 @@ fn parse_content<D: SharedFile>(
 ) -> BackendResult<ParseOutcome<D>> {
     let (content, tag) = classify_read(result)?;
     if let RawContent::Bytes(bytes) = &content {
-        format::check_format_version(backend, &files.file, bytes)?;
+        format::check_format_version(backend, &files.file, bytes, D::NEWEST_FORMAT)?;
     }
     let cause = match &content {
         RawContent::Missing => CorruptFileError("the file is missing".to_owned()),
@@ -184,7 +184,7 @@ pub(super) fn read_last_good<D: SharedFile>(
         RawContent::Missing => LastGoodCopy::Missing,
         RawContent::Unreadable(_) => LastGoodCopy::Invalid,
         RawContent::Bytes(bytes) => {
-            format::check_format_version(backend, &files.last_good, &bytes)?;
+            format::check_format_version(backend, &files.last_good, &bytes, D::NEWEST_FORMAT)?;
             D::parse(&bytes).map_or(LastGoodCopy::Invalid, LastGoodCopy::Valid)
         }
     })

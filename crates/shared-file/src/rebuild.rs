@@ -41,19 +41,22 @@ fn is_lease_file(name: &str) -> bool {
     ["", ".json", ".good"].into_iter().any(|suffix| name.strip_suffix(suffix).is_some_and(is_nonce))
 }
 
-/// Quarantines the file at `files` and its last good copy, each if it is unreadable, declares another format, or has
-/// content that `is_usable` rejects.
+/// Quarantines the file at `files` and its last good copy, each if it is unreadable, is newer than `newest_format`, or
+/// has content that `is_usable` rejects.
 ///
 /// # Errors
 /// Fails if the share is unavailable or refuses a change.
 pub fn quarantine_unusable(
     backend: &dyn RegistryBackend,
     files: &SharedFilePaths,
+    newest_format: u64,
     is_usable: impl Fn(&[u8]) -> bool,
 ) -> BackendResult<()> {
     for path in [&files.file, &files.last_good] {
         let is_unusable = match backend.read_latest(path) {
-            Ok((bytes, _)) => !is_usable(&bytes) || check_format_version(backend, path, &bytes).is_err(),
+            Ok((bytes, _)) => {
+                !is_usable(&bytes) || check_format_version(backend, path, &bytes, newest_format).is_err()
+            }
             failure => is_unreadable(failure)?,
         };
         if is_unusable {
@@ -102,7 +105,7 @@ mod tests {
                 Some(text) => fs::write(path(&files.file), text).unwrap(),
                 None => fs::create_dir(path(&files.file)).unwrap(),
             }
-            quarantine_unusable(&backend, &files, |bytes| parse_object(bytes).is_ok()).unwrap();
+            quarantine_unusable(&backend, &files, 1, |bytes| parse_object(bytes).is_ok()).unwrap();
             assert!(!path(&files.file).exists() && path(&files.last_good).exists(), "{content:?}");
         }
     }

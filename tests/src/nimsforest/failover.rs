@@ -145,14 +145,14 @@ impl SilentHostFailoverForest {
         (active_host, publisher)
     }
 
-    /// Waits until every payment that was acknowledged so far has a task, unless a dying NimsForest had it in memory.
+    /// Waits until every payment that was acknowledged so far has a task.
     ///
     /// # Panics
-    /// Panics if another payment is lost.
+    /// Panics if a payment is lost.
     #[track_caller]
-    pub fn assert_only_payments_in_flight_lost(&self) {
+    pub fn assert_no_messages_lost(&self) {
         let live_host = self.dead_host.unwrap_or_default() % HOSTS.len() + 1;
-        self.forest.assert_only_payments_in_flight_lost(live_host, &self.payments);
+        self.forest.assert_no_messages_lost(live_host, &self.payments);
     }
 
     /// Returns the active host if all nodes are healthy and every stream has three current replicas.

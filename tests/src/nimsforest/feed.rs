@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 use async_nats::{Client as Connection, HeaderMap, Request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
 
 use crate::application_probe::ExternalLogin;
+use crate::client::BlockingJetStreamTestClient;
 use crate::http;
 use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::wait::wait_until;
@@ -198,6 +200,23 @@ async fn publish_loop(
         tokio::time::sleep(options.interval).await;
     }
     stats
+}
+
+/// Publishes `count` payments faster than NimsForest can finish them, and returns their numbers once all are acknowledged.
+///
+/// # Panics
+/// Panics if one is refused.
+#[must_use]
+pub fn publish_burst(client: &BlockingJetStreamTestClient, count: u64) -> Vec<u64> {
+    let first = NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed);
+    client.run(async |jetstream| {
+        let publish = async |number| {
+            let ack = jetstream.publish(PAYMENT_SUBJECT, payment_message(number).into()).await?;
+            ack.await.map(|_| number)
+        };
+        let acks = futures::stream::iter(first..first + count).map(publish).buffered(100);
+        acks.try_collect().await.expect("a payment was refused")
+    })
 }
 
 /// Builds the payment with this number, in the format that NimsForest expects on [`PAYMENT_SUBJECT`].

@@ -26,10 +26,10 @@ pub use connection::WebhookConnection;
 pub use failover::{SilentHostFailoverForest, SilentHostFailoverOutcome};
 pub use feed::{
     NimsforestLoadPublisher, NimsforestTestPublisherStats, PAYMENT_SUBJECT, PaymentPublisherOptions,
-    payment_message,
+    payment_message, publish_burst,
 };
 pub use record::{NimsforestEventLog, RecordedNimsforestProcessLifetime};
-pub use tasks::{HumusTaskCounter, payments_in_flight, payments_in_soil};
+pub use tasks::{HumusTaskCounter, payments_in_soil};
 pub use webhooks::{WebhookLoadSender, WebhookLoadStats, WebhookTransport, tls_config_trusting};
 
 use crate::client::BlockingJetStreamTestClient;
@@ -39,6 +39,8 @@ use crate::node::{Node, TestNodeBuilder, node_builder};
 use crate::wait::{wait_for_value, wait_until};
 use crate::{executables, fake_nimsforest, nats};
 
+/// The most events of one tree that a kill of NimsForest may repeat.
+pub const MAX_REPEATED_EVENTS: usize = 32;
 /// The environment variable that names a real NimsForest binary to test instead of the fake.
 const REAL_BINARY_VARIABLE: &str = "FOREST_TEST_NIMSFOREST";
 
@@ -244,16 +246,6 @@ impl NimsforestFixture {
         self.wait_for_tasks_except(n, acknowledged, HashSet::new)
     }
 
-    /// Waits until NimsForest on host `n` has logged a task for every payment that it has ever taken from RIVER.
-    #[track_caller]
-    pub fn wait_until_no_payment_is_in_flight(&self, n: usize) {
-        wait_for_value(
-            "NimsForest has no payment in its queue",
-            || payments_in_flight(&engine_log(&self.nodes[n - 1])),
-            HashSet::is_empty,
-        );
-    }
-
     #[track_caller]
     fn wait_for_tasks_except(
         &self,
@@ -287,12 +279,14 @@ impl NimsforestFixture {
         self.assert_no_overlaps();
     }
 
-    /// Like [`Self::assert_no_messages_lost`], for a NimsForest that was killed or cut off under load. It excuses the
-    /// payments that a running nim had received and not yet stored (see [`payments_in_flight`]).
+    /// Like [`Self::assert_no_messages_lost`], for a forest in which KV_SOIL lost its leader under a running NimsForest. It
+    /// excuses the tasks whose write to that stream got no response.
     #[track_caller]
-    pub fn assert_only_payments_in_flight_lost(&self, n: usize, stats: &NimsforestTestPublisherStats) {
-        let in_flight = || self.nodes.iter().flat_map(|node| payments_in_flight(&engine_log(node))).collect();
-        self.wait_for_tasks_except(n, &stats.acknowledged, in_flight);
+    pub fn assert_only_unanswered_writes_lost(&self, n: usize, stats: &NimsforestTestPublisherStats) {
+        let unanswered = || {
+            self.nodes.iter().flat_map(|node| tasks::unanswered_writes_to_soil(&engine_log(node))).collect()
+        };
+        self.wait_for_tasks_except(n, &stats.acknowledged, unanswered);
         self.assert_no_overlaps();
     }
 
@@ -300,14 +294,6 @@ impl NimsforestFixture {
     fn assert_no_overlaps(&self) {
         assert_eq!(self.event_log().overlaps(), [""; 0], "two NimsForest instances ran at the same time");
     }
-}
-
-/// Returns whether a consumer of RIVER is paused.
-#[must_use]
-#[track_caller]
-pub fn is_input_paused(client: &BlockingJetStreamTestClient) -> bool {
-    let list = client.request("CONSUMER.LIST.RIVER", &Value::Null);
-    list["consumers"].as_array().into_iter().flatten().any(|consumer| consumer["paused"] == true)
 }
 
 /// Returns everything that the engines of `node` have logged, including the rotated files.

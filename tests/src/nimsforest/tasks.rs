@@ -85,29 +85,10 @@ fn payment_number(text: &str) -> Option<u64> {
         .ok()
 }
 
-/// Returns the payments that NimsForest held only in memory, according to a node's engine `log`: a tree passed them to
-/// a nim that was subscribed, and the nim never reported a task, or the task's write to KV_SOIL got no response. No
-/// supervisor can save these from a kill or a partition.
-#[must_use]
-pub fn payments_in_flight(log: &str) -> HashSet<u64> {
-    let mut in_flight = HashSet::new();
-    let mut is_subscribed = true;
-    for line in log.lines() {
-        if line.contains("Starting NimsForest") {
-            is_subscribed = false;
-        } else if line.contains("Catching leaves on subject: payment.completed") {
-            is_subscribed = true;
-        } else if (is_subscribed && line.contains("Parsed successful payment"))
-            || is_unanswered_write_to_soil(line)
-        {
-            in_flight.extend(payment_number(line));
-        } else if line.contains("Created followup task")
-            && let Some(number) = payment_number(line)
-        {
-            in_flight.remove(&number);
-        }
-    }
-    in_flight
+/// Returns the payments whose write to KV_SOIL got no response, according to a node's engine `log`. NimsForest does not repeat
+/// such a write.
+pub(super) fn unanswered_writes_to_soil(log: &str) -> HashSet<u64> {
+    log.lines().filter(|line| is_unanswered_write_to_soil(line)).filter_map(payment_number).collect()
 }
 
 fn is_unanswered_write_to_soil(line: &str) -> bool {
@@ -118,17 +99,6 @@ fn is_unanswered_write_to_soil(line: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn payment_is_in_flight_only_between_a_subscribed_nim_and_its_task() {
-        let log = "🌲 Starting NimsForest...
-[PaymentTree] Parsed successful payment: customer=cus_1, amount=10.00 usd
-[Wind] Catching leaves on subject: payment.completed
-[PaymentTree] Parsed successful payment: customer=cus_2, amount=10.00 usd
-[PaymentTree] Parsed successful payment: customer=cus_3, amount=10.00 usd
-[AfterSalesNim] Created followup task: task-cus_2-1800000000";
-        assert_eq!(payments_in_flight(log), HashSet::from([3]));
-    }
 
     #[test]
     fn task_counter_reports_missing_and_duplicate_tasks_of_the_given_payments() {

@@ -108,7 +108,7 @@ fn requests_report_a_missing_daemon_an_unknown_state_format_and_a_missing_config
     assert_eq!(call(&node, &leave)["error"]["reason"], "no_agent");
 
     fs::create_dir_all(node.path("state")).unwrap();
-    fs::write(node.path("state/format.json"), r#"{"format_version":2}"#).unwrap();
+    fs::write(node.path("state/format.json"), r#"{"format_version":3}"#).unwrap();
     assert_eq!(call(&node, &leave)["error"]["reason"], "state_format");
 
     fs::remove_file(node.path("agent.yaml")).unwrap();

@@ -34,7 +34,7 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
     assert_eq!(grove.stop(), Some(0));
     let version_file = grove.path("state/format.json");
     assert_eq!(fs::read_to_string(&version_file).unwrap(), r#"{"format_version":1}"#);
-    fs::write(&version_file, r#"{"format_version":2}"#).unwrap();
+    fs::write(&version_file, r#"{"format_version":3}"#).unwrap();
     let before = snapshot(grove.dir.path());
 
     // `install` and `uninstall` are left out: if the check were broken, they would change the host.
@@ -58,7 +58,7 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
         assert_eq!(output.status.code(), Some(78), "{command}: {output:?}");
         assert_eq!(result["error"]["reason"], "state_format", "{command}: {output:?}");
         let stderr = String::from_utf8_lossy(&output.stderr);
-        for expected in ["state_format", "state format 2", "install a forest-agent"] {
+        for expected in ["state_format", "state format 3", "install a forest-agent"] {
             assert!(stderr.contains(expected), "{command}: {stderr}");
         }
     }
@@ -109,7 +109,7 @@ fn unknown_registry_or_secrets_format_version_is_reported_and_nats_server_keeps_
     let mut grove = node_builder("grove-node-1", &nats::server()).short_lease(500).start();
     grove.wait_until_healthy();
     // The shape is invalid in format 1, both for the registry and for the cluster record.
-    let future = r#"{"format_version": 2, "nodes": 7, "founder": 7}"#;
+    let future = r#"{"format_version": 3, "nodes": 7, "founder": 7}"#;
 
     for file in ["share/registry.json", "share/secrets/grove.json"] {
         let path = grove.path(file);

@@ -219,7 +219,13 @@ fn sample_cluster_record_is_signed_and_names_the_founder_and_the_witness() {
     let record = verified.record.record().unwrap();
     assert_eq!(record.founder, "grove-node-1");
     assert_eq!(record.witness.as_ref().unwrap().name, "w-grove-node-1-1");
-    assert!(record.has_named_accounts);
+    assert!(record.has_named_accounts && !record.queues_events);
+}
+
+#[test]
+fn sample_cluster_record_of_format_2_queues_events() {
+    let file = ClusterRecordFile::parse(read_sample("0.2/share/secrets/grove.json").as_bytes()).unwrap();
+    assert!(file.record().unwrap().queues_events);
 }
 
 #[test]
@@ -230,7 +236,9 @@ fn sample_leases_name_their_holders() {
     parsed["since"] = holder.since.into();
     assert_json_includes(&parsed, &text.parse().unwrap());
 
-    let lease: LeaderLease = parse_losslessly(&read_sample("0.1/wire/leader-lease.json"));
+    // No agent reads this key any more.
+    let text = read_sample("0.1/wire/leader-lease.json").replace(r#""busy_components": ["nim chat"],"#, "");
+    let lease: LeaderLease = parse_losslessly(&text);
     assert_eq!(lease.holder, "grove-node-1");
 }
 
@@ -282,6 +290,7 @@ fn sample_rpc_requests_and_messages_are_understood() {
     let requests = parse_lines::<AnyAgentRequest>("0.1/wire/rpc-requests.jsonl");
     let AnyAgentRequest::Upgrade(upgrade) = &requests[0] else { panic!("{:?}", requests[0]) };
     assert_eq!(upgrade.restart.wait, Duration::from_mins(1));
+    assert!(matches!(parse_lines("0.2/wire/rpc-requests.jsonl")[0], AnyAgentRequest::ParkedEvents(_)));
 
     let messages = parse_lines::<RpcMessage<CheckStateOutput>>("0.1/wire/rpc-messages.jsonl");
     assert!(matches!(messages.last(), Some(RpcMessage::Result(CheckStateOutput { format_version: 1, .. }))));

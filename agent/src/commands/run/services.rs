@@ -25,14 +25,15 @@ use crate::membership::client_gate::run_client_gate;
 use crate::membership::first_joins::expedite_first_joins;
 use crate::membership::gate::NodeGate;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::nimsforest::controller;
 use crate::nimsforest::fence::LeaseFence;
-use crate::nimsforest::holding::relay;
 use crate::nimsforest::lease::keeper::LeaderLeaseKeeper;
 use crate::nimsforest::proxy::NimsforestClientTcpProxy;
+use crate::nimsforest::queue::holding::HoldingStreamRetirement;
+use crate::nimsforest::queue::{self, exits};
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::run_store_sync;
 use crate::nimsforest::webhooks::WebhookService;
-use crate::nimsforest::{controller, lost_work};
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{
     BackgroundStatus, BinaryDigests, DesiredRunSender, ObservedNodeState, PendingGate, ProberReport,
@@ -41,6 +42,7 @@ use crate::reconciler::probe::binaries::publish_digests;
 use crate::reconciler::{ChildSupervisors, ReconcilerOutputs, event_log, probe};
 use crate::servers::engine::EngineProperties;
 use crate::share::{BuiltInShare, fetch_documents_from_peers};
+use crate::share::{ClusterRecordStore, ShareClient};
 
 /// The parts of the node's state that services publish themselves.
 #[derive(Default)]
@@ -274,7 +276,7 @@ impl Services {
         PlannedRestartCoordinator { context: self.context.clone(), streams: self.streams.clone(), gate }
     }
 
-    /// Starts the relay of NimsForest's held messages, the sync of its store, and its failover. Returns the fence,
+    /// Starts the sync of NimsForest's store, and its failover, which also has it fed. Returns the fence,
     /// which outlasts [`Self::stop`], or `None` if the engine has no failover.
     pub(super) fn start_nimsforest(
         &mut self,
@@ -285,14 +287,6 @@ impl Services {
         status: watch::Sender<NimsforestFailoverStatus>,
     ) -> Option<LeaseFence> {
         self.spawn(
-            "held-relay",
-            relay::run_relay(
-                Arc::clone(&self.context.settings),
-                self.context.observed.clone(),
-                self.context.status_updates.clone(),
-            ),
-        );
-        self.spawn(
             "store-sync",
             run_store_sync(Arc::clone(&self.context.settings), self.context.observed.clone()),
         );
@@ -301,12 +295,8 @@ impl Services {
             return None;
         }
 
-        let work = self.context.observed.borrow().nimsforest.work.clone();
-        self.spawn("lost-work", lost_work::follow_work(children.engine.status(), work.clone()));
-        self.spawn_graceful(
-            "lost-work-warning",
-            lost_work::keep_warning(Arc::clone(&self.context.settings), work, self.stop.clone()),
-        );
+        self.spawn("nimsforest-exits", exits::follow_exits(self.context.clone(), children.engine.status()));
+        self.spawn("river-check", queue::await_stream(self.context.clone()));
 
         let keeper = Arc::new(LeaderLeaseKeeper::load(&self.context.settings));
         let fence =
@@ -324,6 +314,22 @@ impl Services {
             ),
         );
         Some(fence)
+    }
+
+    /// Starts the task that converts a NimsForest forest of release 0.1.
+    pub(super) fn start_holding_stream_retirement(
+        &mut self,
+        forest_health: &Arc<NatsHealthReportExchange>,
+        share_client: &ShareClient,
+    ) {
+        if EngineProperties::of(&self.context.settings).has_standby_server {
+            let retirement = HoldingStreamRetirement {
+                context: self.context.clone(),
+                forest_health: forest_health.clone(),
+                cluster_records: ClusterRecordStore::new(share_client.clone()),
+            };
+            self.spawn("holding-stream", retirement.run());
+        }
     }
 
     /// Stops the services, and waits for those that have work to finish.

@@ -1,4 +1,4 @@
-//! `Promote`: lets NimsForest finish its work, and moves it to this node by writing a promote request to the leader lease
+//! `Promote`: moves NimsForest to this node by writing a promote request to the leader lease
 //! stream. The active node sees it, stops NimsForest and releases the lease. This node's failover controller then
 //! takes over. The request expires unless the operation keeps repeating it.
 
@@ -9,7 +9,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole};
 use forest_core::output::PromoteOutput;
-use forest_core::rpc::{Promote, RestartOptions};
+use forest_core::rpc::Promote;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use tokio::time::Instant;
@@ -20,7 +20,6 @@ use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitch
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::stream_status::StreamStatus;
 use crate::nimsforest::streams;
-use crate::node::nimsforest::drain::DrainRequest;
 use crate::servers::engine::EngineProperties;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,9 +63,8 @@ impl ControlOperation {
             }
         };
 
-        let mut _drain = None;
         if let Some(holder) = other_holder {
-            _drain = self.prepare_holder(&holder, request).await?;
+            self.prepare_holder(&holder, request).await?;
             self.note(format!("waiting for {holder} to release the leader lease"));
         }
 
@@ -92,12 +90,8 @@ impl ControlOperation {
         }
     }
 
-    /// Prepares the stop of NimsForest on `holder`, whose input stays paused until the returned request is dropped.
-    async fn prepare_holder(
-        &mut self,
-        holder: &str,
-        request: Promote,
-    ) -> Result<Option<DrainRequest>, Fault> {
+    /// Prepares the stop of NimsForest on `holder`.
+    async fn prepare_holder(&mut self, holder: &str, request: Promote) -> Result<(), Fault> {
         let Promote { wait, accept_data_loss } = request;
 
         // The switchover restarts the holder's server. The `engine` step prepares the restart of this node's.
@@ -106,9 +100,7 @@ impl ControlOperation {
             result => result
                 .map_err(|fault| fault.with_remedy("fix the reported cause, or add --accept-data-loss"))?,
         }
-
-        self.drain_nimsforest(holder, RestartOptions { wait, accept_data_loss, ..RestartOptions::default() })
-            .await
+        Ok(())
     }
 }
 

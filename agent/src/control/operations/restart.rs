@@ -17,7 +17,6 @@ use crate::control::protocol::ControlRequest;
 use crate::membership::leader_transfer;
 use crate::membership::removal_marker::{RemovalMarker, removed_fault};
 use crate::nimsforest::output_leaders;
-use crate::node::nimsforest::drain::DrainRequest;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};
@@ -47,12 +46,11 @@ impl ControlOperation {
         let previous = self.wait_for_report(deadline, |report| report.engine.pid.is_some()).await;
         let mut must_be_active = previous.role == NimsforestRole::Active;
 
-        let mut drain = None;
         if !self.is_restart_pending().await? {
             let not_running =
                 || Fault::new(Reason::EngineStarting, "cannot restart the engine: it is not running");
             previous.engine.pid.ok_or_else(not_running)?;
-            drain = self.prepare_stop(options).await?;
+            self.prepare_stop(options).await?;
             if must_be_active && self.switch_over(timeout).await {
                 // The switchover started a new server here with the current configuration, which serves as the restart.
                 must_be_active = false;
@@ -67,23 +65,20 @@ impl ControlOperation {
         }
 
         self.acknowledge(ControlRequest::AwaitHealthyEngine { timeout, must_be_active });
-        let result = self.finish_restart(timeout, must_be_active).await;
-        drop(drain);
-        result
+        self.finish_restart(timeout, must_be_active).await
     }
 
     /// Makes it safe to reboot this machine. Stopping the agent's unit then drains the clients.
     pub(super) async fn prepare_reboot(&mut self, options: RestartOptions) -> Result<(), Fault> {
-        let _drain = self.prepare_stop(options).await?;
+        self.prepare_stop(options).await?;
         if self.report().role == NimsforestRole::Active {
             self.switch_over(options.wait).await;
         }
         Ok(())
     }
 
-    /// Checks that the engine can start again and that its peers can carry on, drains NimsForest, and opens the gate.
-    /// NimsForest's input stays paused until the returned request is dropped.
-    async fn prepare_stop(&mut self, options: RestartOptions) -> Result<Option<DrainRequest>, Fault> {
+    /// Checks that the engine can start again and that its peers can carry on, and opens the gate.
+    async fn prepare_stop(&mut self, options: RestartOptions) -> Result<(), Fault> {
         let RestartOptions { wait: timeout, allow_downgrade: downgrade, accept_data_loss, is_rollback } =
             options;
         let node = self.daemon.settings.node.clone();
@@ -106,10 +101,8 @@ impl ControlOperation {
             result => result?,
         }
 
-        let drain = self.drain_nimsforest(node.as_str(), options).await?;
         output_leaders::hand_over_before_stop(&self.daemon.settings, &self.daemon.observed).await;
-        restarts.gate.open(&DataSafetyPlan::default(), is_rollback).await?;
-        Ok(drain)
+        restarts.gate.open(&DataSafetyPlan::default(), is_rollback).await
     }
 
     /// Lets an outdated ingress server restart first if it serves MQTT, because it needs JetStream to end its sessions.

@@ -4,7 +4,7 @@
 //! damaged and replaces it, so it must not run on state of another version. Raise [`VERSION`] whenever a build would
 //! misread the files of its predecessor, or the reverse.
 //!
-//! A missing or damaged `format.json` counts as the current version. Otherwise the loss of one small file would keep a
+//! A missing or damaged `format.json` counts as the first version. Otherwise the loss of one small file would keep a
 //! node down, which no other state file does.
 
 use std::io::ErrorKind;
@@ -20,8 +20,11 @@ use serde_json::{Value, json};
 use crate::fault::state_dir_fault;
 use crate::host::state_file::StateFileKind;
 
-/// Version of the state file format that this build reads and writes.
-pub const VERSION: u64 = 1;
+/// The newest version of the state file format that this build reads.
+pub const VERSION: u64 = 2;
+/// The version of a node that agents of release 0.1 may run. [`VERSION`] has the same files, and marks a node whose forest
+/// queues NimsForest's events. Such an agent would accept events there, and process none.
+const FIRST_VERSION: u64 = 1;
 
 const VERSION_KEY: &str = "format_version";
 
@@ -45,9 +48,9 @@ pub fn check(state_dir: &Path) -> Result<(), Fault> {
     };
     let json: Value = serde_json::from_slice(&bytes).unwrap_or_default();
     match json.get(VERSION_KEY) {
-        Some(version) if *version != VERSION => {
+        Some(version) if *version != VERSION && *version != FIRST_VERSION => {
             let message = format!(
-                "{} records state format {version}, but this forest-agent reads only format {VERSION}",
+                "{} records state format {version}, but this forest-agent reads only formats up to {VERSION}",
                 path.display()
             );
             Err(Fault::new(Reason::StateFormat, message))
@@ -56,18 +59,36 @@ pub fn check(state_dir: &Path) -> Result<(), Fault> {
     }
 }
 
-/// Writes the file with the state format version unless it is up to date. The caller holds the agent's lock and has
+/// Writes the file with the state format version unless it is intact. The caller holds the agent's lock and has
 /// called [`check`].
 ///
 /// # Errors
 /// [`FileError`] if the file cannot be written.
 pub fn record(state_dir: &Path) -> Result<(), FileError> {
-    let path = path(state_dir);
-    let text = json!({VERSION_KEY: VERSION}).to_string();
-    if std::fs::read(&path).is_ok_and(|existing| existing == text.as_bytes()) {
+    if has_version(state_dir, VERSION) { Ok(()) } else { write_version(state_dir, FIRST_VERSION) }
+}
+
+/// Refuses agents of release 0.1 on this node from now on.
+///
+/// # Errors
+/// [`FileError`] if the file cannot be written.
+pub fn require_event_queue(state_dir: &Path) -> Result<(), FileError> {
+    write_version(state_dir, VERSION)
+}
+
+fn render(version: u64) -> String {
+    json!({VERSION_KEY: version}).to_string()
+}
+
+fn has_version(state_dir: &Path, version: u64) -> bool {
+    std::fs::read(path(state_dir)).is_ok_and(|existing| existing == render(version).as_bytes())
+}
+
+fn write_version(state_dir: &Path, version: u64) -> Result<(), FileError> {
+    if has_version(state_dir, version) {
         return Ok(());
     }
-    write_atomic(&path, text.as_bytes(), 0o600)
+    write_atomic(&path(state_dir), render(version).as_bytes(), 0o600)
 }
 
 /// Runs `binary check-state` to find out whether another agent binary can read the state in `state_dir`.
@@ -89,9 +110,8 @@ pub async fn check_with(binary: &Path, state_dir: &Path) -> Result<(), Fault> {
         Err(_) => format!("`check-state` timed out after {} s", CHECK_TIMEOUT.as_secs()),
     };
     let message = format!("{} cannot read the state in {} ({cause})", binary.display(), state_dir.display());
-    let remedy = format!(
-        "upgrade to a forest-agent that reads state format {VERSION}; the current agent keeps running"
-    );
+    let remedy =
+        "upgrade to a forest-agent that reads this node's state format; the current agent keeps running";
     Err(Fault::new(Reason::StateFormat, message).with_remedy(remedy))
 }
 
@@ -117,13 +137,27 @@ mod tests {
 
     #[test]
     fn state_directory_with_an_older_or_newer_format_version_is_refused() {
-        for version in ["0", "2", r#""2.1""#] {
+        for version in ["0", "3", r#""2.1""#] {
             let dir = tempfile::tempdir().unwrap();
             fs::write(path(dir.path()), format!(r#"{{"format_version":{version},"more":true}}"#)).unwrap();
             let fault = check(dir.path()).unwrap_err();
             assert_eq!(fault.reason, Reason::StateFormat);
             assert!(fault.message.contains(&format!("state format {version},")), "{fault}");
         }
+    }
+
+    #[test]
+    fn raised_version_outlasts_the_next_start() {
+        let dir = tempfile::tempdir().unwrap();
+        require_event_queue(dir.path()).unwrap();
+
+        record(dir.path()).unwrap();
+
+        assert_eq!(check(dir.path()), Ok(()));
+        assert_eq!(
+            fs::read_to_string(path(dir.path())).unwrap(),
+            forest_basics::testing::read_sample("0.2/node/format.json")
+        );
     }
 
     #[test]

@@ -83,7 +83,8 @@ state_files! {
     VerificationHistory = (State, "verification-history.json"),
     /// The notifications that were sent. If it is lost, they are copied from the other nodes.
     Notifications = (State, "notifications.json"),
-    /// The warning that NimsForest has lost work. If it is lost, the warning ends early.
+    /// A warning that only agents of release 0.1 write.
+    #[expect(dead_code, reason = "this row makes `uninstall` delete it")]
     LostWork = (State, "lost-work.json"),
     /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
     /// assumed to match the current configuration.

@@ -11,7 +11,6 @@ use crate::membership::join_marker::MetaGroupJoinProgress;
 use crate::membership::leave::request::NodeLeaveRequest;
 use crate::membership::removal_marker::{NodeRemovedMarkerFile, RemovalMarker};
 use crate::membership::store_identity::ExpectedStoreIdentity;
-use crate::nimsforest::lost_work::LostWorkWarning;
 use crate::node::{BackupHistory, GateRecord};
 use crate::reconciler::probe::binaries::StartedEngineBinary;
 use crate::servers::engine::certificate::NodeCertificate;
@@ -64,7 +63,6 @@ fn sample_state_files_lose_nothing() {
     assert_reads_sample::<StoreWriterVersions>("engine-version.downgraded.json");
     assert_reads_sample::<GateRecord>("gate.json");
     assert_reads_sample::<NodeLeaveRequest>("leave.json");
-    assert_reads_sample::<LostWorkWarning>("lost-work.json");
     assert_reads_sample::<MemoryStreamDemand>("memory-streams.json");
     assert_reads_sample::<ReportedEmbeddedNatsVersion>("nimsforest-version.json");
     assert_reads_sample::<NodeRemovedMarkerFile>("removed");

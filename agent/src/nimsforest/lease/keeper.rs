@@ -19,13 +19,10 @@ use crate::config::AgentSettings;
 use crate::host::state_file::StateFileKind;
 use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::node::ObservedNodeState;
-use crate::servers::engine::nimsforest::logged_work::busy_components;
 
 /// Interval between checks whether a renewal is due, and between attempts after one has failed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of components that a lease names. The names come from the log, and must not make a write too large.
-const MAX_BUSY_COMPONENTS: usize = 8;
 
 /// The fields of the [`LeaderLease`] that the holder may change with a renewal.
 #[derive(Debug, Clone)]
@@ -36,12 +33,12 @@ struct LeaseRenewalFields {
 }
 
 /// The reason why a node releases the lease.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseReleaseCause {
     /// NimsForest moves, and this node keeps running.
     Switchover,
-    /// The agent shuts down. It has `discarded` the work of these components, and cannot report that itself.
-    Shutdown { discarded: Vec<String> },
+    /// The agent shuts down.
+    Shutdown,
 }
 
 /// Owns this node's [`LeaderLeaseTracker`], and keeps it in step with the lease stream and with the persisted copy.
@@ -121,8 +118,8 @@ impl LeaderLeaseKeeper {
                 && let Ok(nats) = cached_client.get_or_connect(address, None, CONNECT_TIMEOUT).await
             {
                 let lease_stream = LeaderLeaseStreamClient::new(nats);
-                let busy = busy_components(&observed.borrow().nimsforest.work.logged());
-                if !self.renew(&lease_stream, busy).await {
+                let unfinished = observed.borrow().nimsforest.queue.open_count();
+                if !self.renew(&lease_stream, unfinished).await {
                     // An earlier renewal may have been written without an acknowledgement.
                     self.read(&lease_stream).await;
                 }
@@ -147,16 +144,14 @@ impl LeaderLeaseKeeper {
     }
 
     /// Writes a renewal. Returns whether it was acknowledged.
-    async fn renew(&self, lease_stream: &LeaderLeaseStreamClient, mut busy_components: Vec<String>) -> bool {
-        busy_components.truncate(MAX_BUSY_COMPONENTS);
-
+    async fn renew(&self, lease_stream: &LeaderLeaseStreamClient, unfinished_events: u64) -> bool {
         let _guard = self.request_lock.lock().await;
         let LeaseRenewalFields { failover_disabled, requested_meta_leader, is_starting } =
             self.renewal_fields.borrow().clone();
         let renewal =
             self.update(|tracker| tracker.prepare_renewal(failover_disabled, SystemClock.boottime()));
         let Some(LeaseWrite { lease, expected_sequence }) = renewal else { return false };
-        let lease = LeaderLease { is_starting, requested_meta_leader, busy_components, ..lease };
+        let lease = LeaderLease { is_starting, requested_meta_leader, unfinished_events, ..lease };
         self.write(lease_stream, &lease, expected_sequence).await.unwrap_or(false)
     }
 
@@ -203,13 +198,7 @@ impl LeaderLeaseKeeper {
         else {
             return Ok(());
         };
-        let lease = match cause {
-            LeaseReleaseCause::Switchover => lease,
-            LeaseReleaseCause::Shutdown { mut discarded } => {
-                discarded.truncate(MAX_BUSY_COMPONENTS);
-                LeaderLease { released_for_shutdown: true, busy_components: discarded, ..lease }
-            }
-        };
+        let lease = LeaderLease { released_for_shutdown: cause == LeaseReleaseCause::Shutdown, ..lease };
         if self.write(lease_stream, &lease, expected_sequence).await? {
             tracing::info!(successor, "released the leader lease");
             lease_stream.announce_release().await;

@@ -11,7 +11,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::nimsforest::down_nodes::{OVERDUE_LEASE_AGE, PRESUMED_DOWN_PERIOD};
 use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, LeaseWrite, StoredLeaderLease};
-use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
+use forest_core::streams::HELD;
+
+use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, SOIL};
 
 /// Simulated time per step.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);

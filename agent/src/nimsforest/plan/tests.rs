@@ -3,7 +3,9 @@ mod successors;
 use forest_jetstream::system::MetaGroupMember;
 
 use super::*;
-use crate::nimsforest::streams::{HELD, HUMUS, NimsforestDecomposerConsumerState, SOIL};
+use forest_core::streams::HELD;
+
+use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, SOIL};
 
 /// Failover decision inputs of one node. Each test changes the fields that it is about.
 struct FailoverDecisionTestInputs {

@@ -40,13 +40,13 @@ use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::spec::NIMSFOREST_WEBHOOK_VARIABLE;
 use forest_host::own_thread::run_on_own_thread;
-use forest_host::supervisor::ChildCommand;
 use tokio::sync::watch;
 
 use self::backlog::WebhookBacklog;
 use self::intake::WebhookIntake;
 use self::relay::WebhookRelay;
 use self::sources::WebhookSources;
+use super::installed_config;
 use super::watchdog::wait_for;
 use crate::application_ports::{ApplicationPort, ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
@@ -54,7 +54,7 @@ use crate::health::{self, AcceptedConnection, ConnTimeouts};
 use crate::node::nimsforest::startup::parse_go_listen_address;
 use crate::node::nimsforest::webhooks::{StoredWebhookFaults, WebhookHandle};
 use crate::node::{NodeStatus, ObservedNodeState};
-use crate::servers::engine::nimsforest::forest_yaml::{DEFAULT_CONFIG_PATHS, read_forest_yaml};
+use crate::servers::engine::nimsforest::forest_yaml::DEFAULT_CONFIG_PATHS;
 use crate::servers::engine::{EngineProperties, launch_options};
 use crate::tls_proxy;
 
@@ -174,17 +174,7 @@ impl WebhookService {
             return files.get(path).map(str::to_owned);
         }
 
-        let settings = Arc::clone(&self.settings);
-        let read = move || {
-            let command = ChildCommand::new(&settings.engine.binary).cwd(&settings.engine.data_dir);
-            let secrets = share.trusted.as_ref().map(|last_read| &last_read.env);
-            match launch_options::apply_launch_options(command, &settings, secrets, &files) {
-                Ok(command) => read_forest_yaml(&command).ok(),
-                // The engine step reports variables that cannot be resolved.
-                Err(_) => Some(String::new()),
-            }
-        };
-        tokio::task::spawn_blocking(read).await.ok()?
+        installed_config::read(Arc::clone(&self.settings), share).await
     }
 
     /// Listens on the webhook address, and follows changes of the variable that sets it.

@@ -100,6 +100,11 @@ impl NimsforestRunHistory {
         self.startup()?.runtime_failure.as_deref()
     }
 
+    /// Returns whether the current process runs without the components of its `forest.yaml`, which have failed to start.
+    pub fn is_partial_start(&self) -> bool {
+        self.startup().is_some_and(|startup| startup.runtime_failure.is_some())
+    }
+
     /// Ends the retries if the current run is a partial start. A previous agent may have given the process work, which
     /// a retry would lose.
     pub fn keep_partial_start(&mut self) {

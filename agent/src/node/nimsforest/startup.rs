@@ -8,7 +8,7 @@ use forest_host::supervisor::RetainedRunLog;
 
 use crate::servers::engine::nimsforest::log_patterns::{
     API_ADDRESS_PATTERN, API_ERROR_PREFIX, OPERATIONAL_PATTERN, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX,
-    find_load_error, find_startup_fault, quote_message,
+    find_load_error, find_startup_faults, quote_message,
 };
 
 /// Text that NimsForest logs if the runtime configured in `forest.yaml` fails to start. NimsForest keeps running and
@@ -28,8 +28,8 @@ pub struct NimsforestStartupState {
     pub runtime_failure: Option<String>,
     /// A quotation of the first message about a part of `forest.yaml` that does not run, such as a broken script.
     pub load_error: Option<String>,
-    /// The most severe problem that NimsForest has logged during its start, and keeps running with.
-    pub fault: Option<Fault>,
+    /// The problems that NimsForest has logged during its start and keeps running with, the most severe first.
+    pub faults: Vec<Fault>,
     /// Whether the lines of the start are no longer available, so that the addresses are unknown.
     pub is_log_lost: bool,
 }
@@ -61,7 +61,7 @@ impl NimsforestStartupState {
             webhook_address: address(WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX),
             load_error: find_load_error(lines),
             runtime_failure: line(RUNTIME_FAILURE_MARKER).map(quote_message),
-            fault: find_startup_fault(lines),
+            faults: find_startup_faults(lines),
             is_log_lost: false,
         }
     }
@@ -90,7 +90,7 @@ mod tests {
 
     fn run_log(lines: &[&str]) -> RetainedRunLog {
         let lines = lines.iter().map(|&line| RetainedLogLine { raw: line.into(), redacted: line.into() });
-        RetainedRunLog { lines: lines.collect(), covers_start: true, ..RetainedRunLog::default() }
+        RetainedRunLog { lines: lines.collect(), covers_start: true }
     }
 
     fn parse(lines: &[&str]) -> NimsforestStartupState {
@@ -131,7 +131,7 @@ mod tests {
             "[WebhookServer] Server error: canary",
             "[API] Server error: canary",
         ] {
-            assert!(parse(&[line, OPERATIONAL_PATTERN]).fault.is_some(), "{line}");
+            assert!(!parse(&[line, OPERATIONAL_PATTERN]).faults.is_empty(), "{line}");
             assert_eq!(parse(&[OPERATIONAL_PATTERN, line]), parse(&[OPERATIONAL_PATTERN]), "{line}");
         }
     }

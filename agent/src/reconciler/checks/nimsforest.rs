@@ -1,8 +1,6 @@
 //! NimsForest's part of the health checks. On the active node, `engine:process` passes only if the application works. A
 //! running embedded or standby server is not enough.
 
-use std::time::{Duration, Instant};
-
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::ReconcileStepName;
@@ -15,8 +13,6 @@ use crate::node::{HealthCheckMeasurement, HealthCheckResult};
 const NIMSFOREST_MONITOR_PORT: u16 = 8222;
 /// Number of consecutive failed NimsForest runs after which their cause is reported.
 const REPEATED_FAILURE_THRESHOLD: u32 = 2;
-/// Age from which a held message is reported. A restart or a failover takes less.
-const HELD_MESSAGE_AGE_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// Returns why NimsForest is not working although an engine process is running. Returns `None` if it works or another
 /// node is active.
@@ -31,9 +27,7 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
     let observed_value = HealthCheckMeasurement::Count(pid.into());
     if observed.nimsforest.runs.pid() == Some(pid) {
         // A failure of the part configured in `forest.yaml` is reported as a separate warning.
-        let runtime_failed =
-            observed.nimsforest.runs.startup().is_some_and(|startup| startup.runtime_failure.is_some());
-        if runtime_failed {
+        if observed.nimsforest.runs.is_partial_start() {
             return None;
         }
         let fault = observed.nimsforest.runs.not_ready_fault(now)?;
@@ -130,17 +124,6 @@ pub(super) fn under_replicated_fault(nimsforest: &ObservedNimsforest) -> Option<
     );
     let fault = Fault::new(Reason::NimsforestUnderReplicated, message);
     Some(fault.with_public_message("some streams have only one replica"))
-}
-
-/// Returns a fault if a message has waited for NimsForest unusually long.
-pub(super) fn held_messages_fault(nimsforest: &ObservedNimsforest, now: Instant) -> Option<Fault> {
-    let age = now.saturating_duration_since(nimsforest.relay.oldest_held_at()?);
-    if age < HELD_MESSAGE_AGE_THRESHOLD {
-        return None;
-    }
-
-    let message = format!("a message has waited for NimsForest for {} s", age.as_secs());
-    Some(Fault::new(Reason::NimsforestMessagesHeld, message).mark_public())
 }
 
 fn repeated_failure_fault(nimsforest: &ObservedNimsforest) -> Option<Fault> {

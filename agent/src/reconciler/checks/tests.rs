@@ -258,18 +258,6 @@ fn health_checks_report_the_error_of_the_failed_setup_step_they_depend_on() {
 }
 
 #[test]
-fn held_message_is_reported_once_it_has_waited_for_a_minute() {
-    let HealthCheckFixture { observed, now, .. } = HealthCheckFixture::new();
-    let reason_after = |seconds| {
-        nimsforest::held_messages_fault(&observed.nimsforest, now + Duration::from_secs(seconds))
-            .map(|fault| fault.reason)
-    };
-    assert_eq!(reason_after(600), None);
-    observed.nimsforest.relay.set_oldest_held_at(Some(now));
-    assert_eq!((reason_after(59), reason_after(60)), (None, Some(Reason::NimsforestMessagesHeld)));
-}
-
-#[test]
 fn pending_change_of_the_ingress_server_is_a_warning_only_while_that_server_is_not_running() {
     let mut fixture = HealthCheckFixture::healthy_except(&[]);
     let mut actions = fixture.machine.handle_event(ReconcileEvent::PassRequested, fixture.now, 0.0);

@@ -259,7 +259,7 @@ impl ReconcileStep for FirewallReconcileStep {
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
         let mut network = observed.network.clone();
-        // A client that reaches a starting NimsForest directly would bypass the holding stream.
+        // Until `RIVER` is a queue, a starting NimsForest would lose the events of a client that reaches it directly.
         if observed.nimsforest.runs.serving_pid().is_none() {
             network.client_port = None;
         }

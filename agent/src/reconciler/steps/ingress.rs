@@ -153,15 +153,13 @@ impl IngressServerReconcileStep {
             ));
         }
 
-        // Without HELD, a message that asks for no acknowledgement would vanish.
+        // Without RIVER, a message that asks for no acknowledgement would vanish.
         if EngineProperties::of(&self.settings).has_standby_server
             && observed.ingress.pid.is_none()
-            && !observed.has_seen_holding_stream
+            && !observed.has_seen_river
         {
-            return Err(ingress_fault(
-                "the external listener starts once the holding stream HELD is available",
-            )
-            .with_remedy("wait for the active node to create it, and check `morpheus status FOREST`"));
+            return Err(ingress_fault("the external listener starts once the stream RIVER is available")
+                .with_remedy("wait for the active node to create it, and check `morpheus status FOREST`"));
         }
         if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
             return Err(fault.clone());
@@ -425,7 +423,7 @@ pub struct IngressStepInputs {
     addresses: Option<NodeAddresses>,
     share: ObservedShare,
     ingress: ObservedChildProcess,
-    has_seen_holding_stream: bool,
+    has_seen_river: bool,
     /// Needed only to detect a duplicate node id.
     engine: ObservedEngine,
 }
@@ -439,7 +437,7 @@ impl ReconcileStep for IngressServerReconcileStep {
             addresses: observed.network.addresses.clone(),
             share: observed.share.clone(),
             ingress: observed.ingress,
-            has_seen_holding_stream: observed.nimsforest.relay.has_seen_stream(),
+            has_seen_river: observed.nimsforest.queue.has_seen_stream(),
             engine: observed.engine,
         }
     }

@@ -41,6 +41,11 @@ impl LogCursor {
         lines
     }
 
+    /// Returns whether `lines` may have been cut off by the limit of one read, so that further ones were there already.
+    pub fn is_cut(lines: &str) -> bool {
+        lines.len() as u64 >= MAX_READ_BYTES / 2
+    }
+
     /// Returns the lines after the cursor, and the offset at which they end.
     async fn read(&self) -> (String, u64) {
         let read = async {

@@ -126,7 +126,7 @@ pub trait Engine: fmt::Debug + Sync {
 
     /// Returns the most severe advisory warning that this program has logged. `retained_lines` are the lines of
     /// its current run that `classify_line` marks as significant.
-    fn find_warning(&self, retained_lines: &[RetainedLogLine]) -> Option<Fault>;
+    fn find_warnings(&self, retained_lines: &[RetainedLogLine]) -> Vec<Fault>;
 }
 
 /// Checks that `contents` can be a binary of the engine that agent.yaml selects. The error calls it `display_name`.

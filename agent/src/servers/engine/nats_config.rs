@@ -148,15 +148,6 @@ impl RenderedNatsConfig {
         &self.0
     }
 
-    /// Adds a mapping from the first subject to the second in the default account, if one is given.
-    pub fn with_subject_mapping(self, mapping: Option<(&str, &str)>) -> Self {
-        let mut text = NatsConfigTextBuilder::default();
-        text.mappings(
-            &mapping.into_iter().map(|(source, destination)| (source.into(), destination.into())).collect(),
-        );
-        Self(self.0 + &text.text)
-    }
-
     /// Returns whether the configuration `previous` has other accounts than this one.
     pub(crate) fn changes_accounts_of(&self, previous: &str) -> bool {
         let is_account_list = |line: &&str| line.starts_with(accounts::ACCOUNTS_COMMENT);
@@ -187,6 +178,9 @@ impl NatsServerConfigInputs<'_> {
         let mut text = NatsConfigTextBuilder::default();
         text.comment("written by forest-agent; changes are overwritten");
         operator::add_options(&mut text, self, options);
+        let event_mapping = options.event_mapping();
+        text.default_mappings
+            .extend(event_mapping.map(|(source, destination)| (source.to_owned(), destination.into())));
 
         text.value("server_name", &quote(self.name.as_bytes()));
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
@@ -344,7 +338,7 @@ struct NatsConfigTextBuilder {
     depth: usize,
     /// The operator's options. They replace the agent's top-level values, and are added to its top-level blocks.
     operator_options: ResolvedServerOptions,
-    /// The operator's subject mappings, which belong to the default account.
+    /// The subject mappings that belong to the default account.
     default_mappings: Map<String, Value>,
 }
 
@@ -381,6 +375,14 @@ impl NatsConfigTextBuilder {
     /// Adds the `mappings` block, unless it would be empty. A second block would silently replace the first.
     fn mappings(&mut self, mappings: &Map<String, Value>) {
         if !mappings.is_empty() {
+            self.block("mappings", |block| block.entries(mappings));
+        }
+    }
+
+    /// Adds the top-level `mappings`. A reload keeps the previous ones unless there is a block, so a server that may have had
+    /// an event mapping gets even an empty one.
+    fn top_level_mappings(&mut self, mappings: &Map<String, Value>, options: &NodeServerOptions) {
+        if options.event_route.is_some() || !mappings.is_empty() {
             self.block("mappings", |block| block.entries(mappings));
         }
     }

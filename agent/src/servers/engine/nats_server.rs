@@ -43,7 +43,6 @@ const PROPERTIES: EngineProperties = EngineProperties {
     internal_subjects: &[],
     stabilization_delay: Duration::ZERO,
     self_managed_streams: &[],
-    subject_mapping: None,
 };
 
 /// nats-server itself. It is also the program of the witness, the standby server and the other auxiliary servers.
@@ -90,8 +89,8 @@ impl Engine for NatsServerEngine {
         &[diagnose::SERVER_RULES, diagnose::CRASH_RULES]
     }
 
-    fn find_warning(&self, _: &[RetainedLogLine]) -> Option<Fault> {
-        None
+    fn find_warnings(&self, _: &[RetainedLogLine]) -> Vec<Fault> {
+        Vec::new()
     }
 }
 

@@ -8,7 +8,6 @@
 pub mod client_port;
 pub mod forest_yaml;
 pub mod log_patterns;
-pub mod logged_work;
 pub mod random_port;
 pub mod standby;
 pub mod stream_names;
@@ -55,7 +54,6 @@ const PROPERTIES: EngineProperties = EngineProperties {
     // The server responds before the application has started, and that startup can still fail.
     stabilization_delay: Duration::from_secs(3),
     self_managed_streams: &stream_names::HOLDER_MANAGED_STREAMS,
-    subject_mapping: Some(stream_names::HELD_MAPPING),
 };
 
 /// NimsForest, an application that embeds a NATS server and configures it itself.
@@ -124,8 +122,8 @@ impl Engine for NimsforestEngine {
         ]
     }
 
-    fn find_warning(&self, retained_lines: &[RetainedLogLine]) -> Option<Fault> {
-        log_patterns::find_warning(retained_lines)
+    fn find_warnings(&self, retained_lines: &[RetainedLogLine]) -> Vec<Fault> {
+        log_patterns::find_warnings(retained_lines)
     }
 }
 

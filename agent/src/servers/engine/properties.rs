@@ -35,9 +35,6 @@ pub struct EngineProperties {
     pub stabilization_delay: Duration,
     /// The streams that only the node that runs the engine may move or scale, because it must stop the engine to do so.
     pub self_managed_streams: &'static [&'static str],
-    /// The source and destination of a subject mapping that the nats-servers in the engine's cluster apply to their own
-    /// clients' messages.
-    pub subject_mapping: Option<(&'static str, &'static str)>,
 }
 
 impl EngineProperties {

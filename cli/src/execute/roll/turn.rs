@@ -333,10 +333,7 @@ impl<'a> NodeTurn<'a> {
             });
         let is_harmful = match error.reason {
             Reason::GateFailed => true,
-            Reason::SshFailed
-            | Reason::ReplicasBehind
-            | Reason::EngineRestartNeeded
-            | Reason::NimsforestBusy => false,
+            Reason::SshFailed | Reason::ReplicasBehind | Reason::EngineRestartNeeded => false,
             _ => !has_kept_running,
         };
         Err(if is_harmful { OperationError::Harmful(error) } else { OperationError::Interrupted(error) })

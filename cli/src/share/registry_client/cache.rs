@@ -103,7 +103,9 @@ impl RegistryClient {
 
     fn read_cache(&self, file: &str) -> Option<String> {
         let text = std::fs::read_to_string(self.cache_path(file)?).ok()?;
-        format_version::check_json(text.as_bytes()).ok()?;
+        let newest_format =
+            if file == self.files.file { Registry::NEWEST_FORMAT } else { ClusterRecordFile::NEWEST_FORMAT };
+        format_version::check_json(text.as_bytes(), newest_format).ok()?;
         Some(text)
     }
 

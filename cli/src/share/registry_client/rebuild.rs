@@ -32,7 +32,9 @@ impl RegistryClient {
     }
 
     fn quarantine<D: SharedFile>(&self, files: &SharedFilePaths) -> Result<(), CliError> {
-        Ok(quarantine_unusable(&*self.backend, files, |bytes: &[u8]| D::parse(bytes).is_ok())?)
+        Ok(quarantine_unusable(&*self.backend, files, D::NEWEST_FORMAT, |bytes: &[u8]| {
+            D::parse(bytes).is_ok()
+        })?)
     }
 }
 

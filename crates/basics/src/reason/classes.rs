@@ -45,13 +45,14 @@ impl Reason {
     /// Returns whether a warning with this reason only informs: the node does its work, and waiting would not end the
     /// warning. It is reported like any other, but blocks neither a command nor `/readyz`.
     ///
-    /// A health check has only one reason, so it must prefer every other problem to an advisory one.
+    /// A health check has only one main reason, so it must prefer every other problem to an advisory one.
     #[must_use]
     pub fn is_advisory(self) -> bool {
         matches!(
             self,
             // Consumers, restarts and new nodes are the ways to end an overload.
             Self::StoreFull
+                | Self::NimsforestQueueFull
                 | Self::DiskFullRepeatedly
                 | Self::ServerSlow
                 | Self::StoreSyncSlow
@@ -67,6 +68,9 @@ impl Reason {
                 | Self::PeersIgnored
                 | Self::NimsforestNoKey
                 | Self::NimsforestUntestedVersion
+                | Self::NimsforestMayLoseEvents
+                | Self::NimsforestEventsParked
+                | Self::NimsforestStalled
                 // Any sender can cause these, and their cure may take a command.
                 | Self::NimsforestWebhookUnfit
                 | Self::NimsforestWebhooksRefused
@@ -80,7 +84,6 @@ impl Reason {
                 | Self::AgentPanicked
                 // The loss is in the past, and neither waiting nor a rollback would undo it.
                 | Self::NimsforestWriteLost
-                | Self::NimsforestWorkLost
         )
     }
 

@@ -29,7 +29,7 @@ const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 13] = [
     Reason::NimsforestUnderReplicated,
     Reason::NimsforestNoFailover,
     Reason::NimsforestNotReady,
-    Reason::NimsforestMessagesHeld,
+    Reason::NimsforestStalled,
 ];
 
 /// The position of a problem in a chain of causes.

@@ -13,7 +13,11 @@ use crate::health::HealthCheckName::{
     self, EngineProcess, FirewallRules, NatsJetstream, NatsServer, PeersReachable, RegistryEntry,
     ShareMounted,
 };
-use crate::health::{AgentStep, GateState, HealthReport, ReconcileStepName};
+use crate::health::{
+    AgentStep, GateState, HealthReport, NimsforestExitReport, OtherWarning, ReconcileStepName,
+};
+
+const EXIT_EFFECT: &str = "a repeated event can cause a second task or reply";
 
 /// A check that does not pass, and that no other check of its node explains.
 struct RootCheck {
@@ -108,7 +112,47 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
         |report| root_checks(report).into_iter().map(move |root| check_problem(state, report, &root));
     let gates = state.reports().filter_map(|report| hidden_gate_problem(state, report));
     let expiries = state.reports().flat_map(|report| certificates::find_hidden_expiries(state, report));
-    state.reports().flat_map(of_node).chain(gates).chain(expiries).collect()
+    let others = state.reports().flat_map(|report| other_warnings(state, report));
+    state.reports().flat_map(of_node).chain(gates).chain(expiries).chain(others).collect()
+}
+
+/// Returns the warnings that the checks of a node have besides their main problems.
+fn other_warnings(state: &ForestState<'_>, report: &HealthReport) -> Vec<Problem> {
+    let node = report.node_id.as_str();
+    let mut problems = Vec::new();
+    for (name, check) in report.checks.iter() {
+        for OtherWarning { reason, cause, remedy } in &check.other_warnings {
+            let remedy = match reason.known() {
+                Some(known) => {
+                    let text = for_node(remedy.as_deref().unwrap_or(known.remedy()), node);
+                    Remedy::for_reason(state.forest, known, &sanitize::line(&text))
+                }
+                None => state.read_logs(node),
+            };
+            let effect = effect_of(name, reason.known());
+            let problem = Problem::new(ProblemSubject::NodeCheck, reason.clone(), cause, effect, remedy);
+            problems.push(Problem { nodes: vec![node.to_owned()], ..problem });
+        }
+    }
+    problems
+}
+
+/// Returns a notice for each recent unplanned exit of NimsForest.
+pub(super) fn find_exits(state: &ForestState<'_>) -> Vec<Problem> {
+    let reason = Reason::NimsforestExited;
+    let exits = state.reports().flat_map(|report| &report.nimsforest_events).flat_map(|events| &events.exits);
+    let to_notice = |exit: &NimsforestExitReport| Problem {
+        status: HealthStatus::Pass,
+        since: Some(exit.time),
+        ..Problem::new(
+            ProblemSubject::Forest,
+            reason,
+            &exit.describe(),
+            EXIT_EFFECT,
+            state.usual_remedy(reason),
+        )
+    };
+    exits.map(to_notice).collect()
 }
 
 /// Returns the problem of a failed gate whose check has another reason to report, such as a peer that is down.

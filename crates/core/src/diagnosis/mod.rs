@@ -128,6 +128,7 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
     let (mut notices, of_streams): (Vec<_>, Vec<_>) = of_streams
         .map(|problem| stream_problem(state, problem))
         .partition(|problem| problem.status == HealthStatus::Pass);
+    notices.extend(checks::find_exits(state));
 
     // Of two problems with one reason, the earlier one supplies the wording.
     let found = match &state.halt {

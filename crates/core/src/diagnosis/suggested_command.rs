@@ -164,6 +164,7 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["upgrade", ..] => (agent("upgrade", &["--engine", "URL", "--engine-sha256", "HEX"]), IN_TURN),
         // An agent lists its streams only for its own machine and its peers.
         ["stream", "list", _, ref options @ ..] => (agent("streams", options), "a node"),
+        ["parked", command, _, ref options @ ..] => (agent(&format!("parked {command}"), options), "a node"),
         ["stream", command @ ("verify" | "rebalance"), _, ref options @ ..] => {
             (agent(command, options), "a node")
         }

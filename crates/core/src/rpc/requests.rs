@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackedUpStream, BackupIdentity};
 use crate::backup_location::{BackupId, BucketAccess};
+use crate::output::ParkedAction;
 use crate::signed_document::{OperatorPins, SignedForestDocument};
 use crate::spec::ForestSpec;
 use crate::spec::server_config::ServerConfig;
@@ -201,6 +202,15 @@ pub struct Rejoin {
 /// Returns what the node knows about itself, without reading the share.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct SelfReport;
+
+/// Lists, shows, replays or discards NimsForest's parked events.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ParkedEvents {
+    /// What is done with them.
+    pub action: ParkedAction,
+    /// The ids of the events. An empty list selects all.
+    pub ids: Vec<u64>,
+}
 
 /// Returns the clients of the whole forest.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -520,7 +520,10 @@ fn lacks_consumer(inventory: &StreamInventory, stream: &InventoryStream, report:
     if !report.config.is_work_queue() || report.state.messages == 0 || !stream.consumers.is_empty() {
         return false;
     }
-    if is_mqtt_stream(&stream.name) || NIMSFOREST_STREAMS.contains(&stream.name.as_str()) {
+    if is_mqtt_stream(&stream.name)
+        || stream.name == super::HELD
+        || NIMSFOREST_STREAMS.contains(&stream.name.as_str())
+    {
         return false;
     }
     // A schedule is a message that is meant to stay, and a restore creates the consumers last.

@@ -331,10 +331,10 @@ fn min_message_count(
             .map(|progress| progress.map(|progress| (progress.deliveries, progress.ack_pending)))
             .collect()
     };
-    // The agents empty their holding stream without a consumer.
+    // The agents remove NimsForest's events without a consumer.
     let was_consumed = settings.retention != RetentionPolicy::Limits
         && (positions(stream) != positions(current)
-            || (stream.name == super::HELD && stream.consumers.is_empty()));
+            || [super::RIVER, super::HELD].contains(&stream.name.as_str()));
     let is_idle =
         published == 0 && !was_consumed && !settings.expires_messages && old_settings.removes_messages;
     if is_idle { before.messages } else { 0 }

@@ -75,7 +75,7 @@ pub const PERMANENT_MESSAGES_CURE: &str = "to keep them, set subject_delete_mark
 
 /// The work queue stream that NimsForest's input processors ("trees") consume.
 pub const RIVER: &str = "RIVER";
-/// The work queue stream in which the agents keep messages for [`RIVER`] until NimsForest can process them.
+/// The stream in which agents of release 0.1 keep messages for [`RIVER`]. Later ones empty and delete it.
 pub const HELD: &str = "HELD";
 /// The stream that NimsForest's `decomposer` consumer reads.
 pub const HUMUS: &str = "HUMUS";
@@ -85,8 +85,8 @@ pub const DECOMPOSER: &str = "decomposer";
 pub const BUILT_IN_SUBJECTS: [&str; 2] = ["river.stripe.webhook", "river.general.>"];
 /// The key-value bucket that holds NimsForest's state.
 pub const SOIL: &str = "KV_SOIL";
-/// The streams that must exist before NimsForest starts: its own three, and the agents' holding stream.
-pub const NIMSFOREST_STREAMS: [&str; 4] = [RIVER, HUMUS, SOIL, HELD];
+/// The streams that must exist before NimsForest starts.
+pub const NIMSFOREST_STREAMS: [&str; 3] = [RIVER, HUMUS, SOIL];
 /// Minimum number of nodes for automatic failover of NimsForest.
 pub const MIN_NODES_FOR_FAILOVER: usize = 3;
 

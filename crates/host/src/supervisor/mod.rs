@@ -38,8 +38,7 @@ pub use self::command::{ChildCommand, inherited_env};
 pub use self::handle::ChildProcessSupervisorHandle;
 pub use self::limits::{ChildLogLimits, SupervisorLimits};
 pub use self::log::{
-    CHILD_OUTPUT_TARGET, ChildLogFilter, ChildLogLineRetentionClass, LOG_DIR, LoggedWork, RetainedLogLine,
-    RetainedRunLog, WorkByComponent,
+    CHILD_OUTPUT_TARGET, ChildLogFilter, ChildLogLineRetentionClass, LOG_DIR, RetainedLogLine, RetainedRunLog,
 };
 pub use self::request::ChildProcessControlRequest;
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};

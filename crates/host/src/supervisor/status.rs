@@ -3,7 +3,7 @@
 use forest_basics::binary::Sha256;
 use forest_basics::engine_exit::LastEngineExit;
 
-use super::log::{RetainedRunLog, WorkByComponent};
+use super::log::RetainedRunLog;
 use super::spawn::SpawnError;
 
 /// Status of a child process as observed by its supervisor.
@@ -38,8 +38,6 @@ pub struct ChildProcessStatus {
     pub log_tail: Vec<String>,
     /// The last log lines at the time of the child process's most recent exit.
     pub exit_log_tail: Vec<String>,
-    /// The logged work of the process that exited last, even if no agent was running at the time.
-    pub exit_work: WorkByComponent,
     /// Significant log lines of the current run. The log filter selects them.
     pub run_log: RetainedRunLog,
     /// Whether the child process's output exceeds the flood threshold.

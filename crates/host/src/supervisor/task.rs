@@ -402,7 +402,6 @@ impl SupervisorTask {
             pending_change: running.is_some_and(changed),
             log_tail: log.tail.clone(),
             run_log: log.run_log.clone(),
-            exit_work: log.exit_work.clone(),
             log_flood: log.is_flooding,
             ..self.history.clone()
         };

@@ -1,6 +1,5 @@
 //! External clients of a NimsForest forest. They run on the operator's host, which is not a node.
 
-use std::collections::HashSet;
 use std::fs;
 use std::net::SocketAddr;
 
@@ -8,14 +7,13 @@ use forest_tests::application_probe::ExternalLogin;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::command::RunningCommand;
 use forest_tests::netns::TcpConnectOutcome;
-use forest_tests::nimsforest::{
-    NimsforestLoadPublisher, PAYMENT_SUBJECT, payment_message, payments_in_flight, payments_in_soil,
-};
+use forest_tests::nimsforest::{NimsforestLoadPublisher, PAYMENT_SUBJECT, payment_message};
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
 use super::agreement::Journey;
 use super::commands;
+use super::deploy::wait_until_in_soil;
 use super::forest::{JourneyForest, JourneyHosts, JourneyNode, OPERATOR_HOST};
 
 const SHOP_USER: &str = "shop --publish river.stripe.*";
@@ -32,7 +30,7 @@ pub(super) fn external_payments_outlast_restarts(journey: &mut Journey) {
         wait_for_value("every node counts its external clients", total, |total| *total == Some(1));
         forest.run_ok(&format!("node promote grove {} --timeout 5m", node_with_role(forest, "standby").id));
     });
-    wait_for_soil(forest, &payments, &HashSet::new());
+    wait_until_in_soil(forest, &payments);
     println!("switchover: all {} payments reached KV_SOIL", payments.len());
 
     let active = node_with_role(forest, "active");
@@ -44,13 +42,10 @@ pub(super) fn external_payments_outlast_restarts(journey: &mut Journey) {
         wait_until("the process is replaced", || engine_pid().filter(|new| *new != pid));
         wait_until("the node is healthy", || (forest.health(&active)["status"] == "pass").then_some(()));
     });
-    // Payments are processed in order, so only those of the killed process are in flight after the last one.
-    wait_for_soil(forest, &payments[payments.len() - 1..], &HashSet::new());
-    let lost = wait_for_soil(forest, &payments, &payments_in_flight(&read_log(forest, &active, "engine")));
-    println!("kill -9: {lost} of {} payments were lost in NimsForest's memory", payments.len());
+    wait_until_in_soil(forest, &payments);
 }
 
-pub(super) fn every_protocol_passes_through_held(journey: &mut Journey) {
+pub(super) fn every_protocol_passes_through_the_queue(journey: &mut Journey) {
     let forest = &journey.forest;
     forest.apply("clients: { websocket: true, mqtt: true, leafnodes: true }").assert_exit_code(0);
     pay_with_every_protocol(forest);
@@ -59,7 +54,7 @@ pub(super) fn every_protocol_passes_through_held(journey: &mut Journey) {
     pay_with_every_protocol(forest);
 }
 
-pub(super) fn ingress_server_waits_for_held(journey: &mut Journey) {
+pub(super) fn ingress_server_waits_for_the_queue(journey: &mut Journey) {
     let forest = &mut journey.forest;
     let login = add_user(forest, SHOP_USER);
     let first = node_with_role(forest, "standby");
@@ -70,12 +65,12 @@ pub(super) fn ingress_server_waits_for_held(journey: &mut Journey) {
     others.retain(|node| *node != first);
 
     forest.power_on(&first);
-    // Without a quorum, the standby server admits local clients only after a delay, and HELD has no leader.
+    // Without a quorum, the standby server admits local clients only after a delay, and RIVER has no leader.
     drop(forest.connect_to(&first));
     assert_eq!(forest.network().try_connect(OPERATOR_HOST, (first.ip, 4224)), TcpConnectOutcome::Refused);
 
     forest.repair(&others);
-    wait_for_soil(forest, &pay_during(forest, &login, || ()), &HashSet::new());
+    wait_until_in_soil(forest, &pay_during(forest, &login, || ()));
 }
 
 pub(super) fn revoke_restarts_no_ingress_server(journey: &mut Journey) {
@@ -86,20 +81,20 @@ pub(super) fn revoke_restarts_no_ingress_server(journey: &mut Journey) {
         let starts = read_log(forest, &node, "ingress").matches("Starting nats-server").count();
         assert_eq!(starts, 1, "the ingress server of {} was restarted", node.id);
     }
-    wait_for_soil(forest, &pay_during(forest, &add_user(forest, SHOP_USER), || ()), &HashSet::new());
+    wait_until_in_soil(forest, &pay_during(forest, &add_user(forest, SHOP_USER), || ()));
 }
 
-/// Sends a payment in each way as a limited user, and asserts that HELD stores it and that it becomes a task.
+/// Sends a payment in each way as a limited user, and asserts that RIVER stores it and that it becomes a task.
 fn pay_with_every_protocol(forest: &JourneyForest) {
     let login = add_user(forest, SHOP_USER);
-    let held_sequence = || forest.stream_info("HELD")["state"]["last_seq"].as_u64().unwrap();
+    let last_sequence = || forest.stream_info("RIVER")["state"]["last_seq"].as_u64().unwrap();
     let pay = |protocol: &str, publish: &(dyn Fn(&str) -> anyhow::Result<()> + Sync)| {
-        let before = held_sequence();
+        let before = last_sequence();
         let number = rand::random();
         let attempt = || forest.network().in_namespace(OPERATOR_HOST, || publish(&payment_message(number)));
         wait_for_value(&format!("a payment is accepted over {protocol}"), attempt, Result::is_ok).unwrap();
-        wait_for_soil(forest, &[number], &HashSet::new());
-        assert!(held_sequence() > before, "a payment over {protocol} has bypassed HELD");
+        wait_until_in_soil(forest, &[number]);
+        assert!(last_sequence() > before, "a payment over {protocol} has bypassed RIVER");
     };
     let request = async |client: async_nats::Client, payment: &str| {
         let request = async_nats::Request::new().inbox("_INBOX_shop.payment".to_owned());
@@ -116,10 +111,9 @@ fn pay_with_every_protocol(forest: &JourneyForest) {
     let refusal = forest.network().in_namespace(OPERATOR_HOST, publish_elsewhere).unwrap_err();
     assert!(refusal.to_string().contains("Permissions Violation"), "{refusal}");
 
-    // The mappings of the JetStream domain must survive next to the one for HELD.
     let (_leaf, admin) = connect_through_leaf(forest, &add_user(forest, "admin --unrestricted"), 4301);
     wait_until("the forest's JetStream domain responds", || {
-        admin.run(async |js| js.client().request("$JS.grove.API.STREAM.INFO.HELD", "".into()).await.ok())
+        admin.run(async |js| js.client().request("$JS.grove.API.STREAM.INFO.RIVER", "".into()).await.ok())
     });
 }
 
@@ -174,15 +168,6 @@ pub(super) fn pay_during(forest: &JourneyForest, login: &ExternalLogin, work: im
     work();
     wait_for_more();
     publisher.stop().acknowledged
-}
-
-/// Waits until each of `payments` has a task in `KV_SOIL` or is `excused`, and returns the number without a task.
-#[track_caller]
-fn wait_for_soil(forest: &JourneyForest, payments: &[u64], excused: &HashSet<u64>) -> usize {
-    let client = forest.connect();
-    let payments: HashSet<u64> = payments.iter().copied().collect();
-    let missing = || &payments - &payments_in_soil(&client).unwrap_or_default();
-    wait_for_value("every payment has a task in KV_SOIL", missing, |missing| missing.is_subset(excused)).len()
 }
 
 /// Starts a leaf node on `port`, and returns the guard of its process and a client of it.

@@ -8,7 +8,6 @@ mod accounts;
 mod adoption;
 mod agreement;
 mod balance;
-mod busy;
 mod certificates;
 mod churn;
 mod commands;
@@ -26,6 +25,7 @@ mod mqtt_sessions;
 mod plans;
 mod power_loss;
 mod previous_release;
+mod queue;
 mod releases;
 mod rescue;
 mod runner;
@@ -111,9 +111,11 @@ journeys! {
         previous_release::apply_a_spec(3),
         previous_release::take_a_backup(3),
         previous_release::upgrade_under_traffic(3),
+        previous_release::previous_agent_is_refused(3),
         previous_release::old_specs_plan_only_what_the_changelog_announces(3),
         previous_release::restart_every_node(3),
         previous_release::old_backup_restores(3),
+        previous_release::waiting_events_of_the_old_backup_finish(3),
         previous_release::old_credentials_work(3),
     }
 
@@ -182,12 +184,12 @@ journeys! {
     Slow nimsforest_external_clients on ssh_nimsforest {
         external::revoke_restarts_no_ingress_server(3),
         commands::add_a_node(2),
-        external::ingress_server_waits_for_held(3),
+        external::ingress_server_waits_for_the_queue(3),
         external::external_payments_outlast_restarts(3),
     }
 
     Slow nimsforest_protocols on ssh_nimsforest {
-        external::every_protocol_passes_through_held(1),
+        external::every_protocol_passes_through_the_queue(1),
     }
 
     Slow nimsforest_recovery on ssh_nimsforest {
@@ -205,10 +207,14 @@ journeys! {
         standbys::new_agents_refuse_no_webhook(3),
         standbys::new_standby_servers_refuse_no_webhook_and_leave_nimsforest_running(3),
         standbys::deaths_of_a_standby_lose_no_webhook(3),
-        busy::backlog_that_progresses_outlasts_the_timeout(3),
-        // The next two steps leave a warning for ten minutes.
-        busy::hung_nim_blocks_a_stop_until_its_loss_is_accepted(3),
-        busy::hung_nim_leaves_a_deployment_to_be_resumed(3),
+    }
+
+    Slow nimsforest_queue on cloud_nimsforest {
+        queue::kill_loses_no_event(1),
+        commands::grow_to_three_nodes(1),
+        queue::kill_loses_no_event(3),
+        queue::undecodable_event_is_parked_until_it_is_discarded(3),
+        queue::planned_stops_repeat_nothing_and_wait_for_no_backlog(3),
     }
 
     Slow automatic_certificates on cloud_nimsforest_with_short_certificates {

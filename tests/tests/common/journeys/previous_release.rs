@@ -7,11 +7,15 @@ use std::fs;
 
 use forest_basics::binary::Sha256;
 use forest_tests::application_probe::{ExternalLogin, REPLICATED_STREAM};
-use forest_tests::client::BlockingJetStreamTestClient;
+use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::executables::built_binary;
-use forest_tests::nimsforest::{WebhookLoadSender, WebhookTransport, shop};
-use serde_json::Value;
+use forest_tests::nimsforest::{
+    PAYMENT_SUBJECT, WebhookLoadSender, WebhookTransport, payment_message, payments_in_soil, shop,
+};
+use forest_tests::previous_release::programs_dir;
+use forest_tests::wait::wait_for_value;
+use serde_json::{Value, json};
 
 use super::agreement::Journey;
 use super::deploy::{engine_pids, wait_until_in_soil};
@@ -33,6 +37,8 @@ kv: { settings: { history: 5 } }";
 const NIMSFOREST_KEYS: &str =
     "users: { probe: { unrestricted: true } }\nports: { webhooks: { port: 8081, from: [any] } }";
 const WEBHOOKS_PER_SECOND: u32 = 10;
+/// The payments that NimsForest has not taken at the time of the backup.
+const WAITING_PAYMENTS: [u64; 3] = [1, 2, 3];
 
 /// Declares streams and a user, and gives NimsForest an application that takes webhooks.
 pub(super) fn apply_a_spec(journey: &mut Journey) {
@@ -51,8 +57,39 @@ pub(super) fn apply_a_spec(journey: &mut Journey) {
 }
 
 pub(super) fn take_a_backup(journey: &mut Journey) {
-    journey.forest.create_backup(&format!("--to {BACKUP_DIR}"));
+    let forest = &journey.forest;
+    let back_up = || forest.create_backup(&format!("--to {BACKUP_DIR}"));
+    if forest.runs_nimsforest {
+        with_waiting_payments(forest, back_up);
+    } else {
+        back_up();
+    }
     journey.probe_at_backup = Some(journey.probe.clone());
+}
+
+/// Runs `work` while the [`WAITING_PAYMENTS`] are in RIVER.
+fn with_waiting_payments(forest: &JourneyForest, work: impl FnOnce() -> Value) {
+    let client = forest.connect();
+    let pause_observers = |request: Value| {
+        for name in client.request("CONSUMER.NAMES.RIVER", &json!({}))["consumers"].as_array().unwrap() {
+            client.request(&format!("CONSUMER.PAUSE.RIVER.{}", name.as_str().unwrap()), &request);
+        }
+    };
+    let pay = |number| {
+        client.run(async |js| publish_with_retry(&js, PAYMENT_SUBJECT, &payment_message(number)).await);
+    };
+
+    pause_observers(json!({"pause_until": "2100-01-01T00:00:00Z"}));
+    WAITING_PAYMENTS.into_iter().for_each(pay);
+    let count = || forest.stream_info("RIVER")["state"]["messages"].take();
+    wait_for_value("the payments wait", count, |count| *count == WAITING_PAYMENTS.len());
+
+    work();
+
+    // A resumed consumer delivers nothing until another message arrives.
+    pause_observers(json!({}));
+    pay(0);
+    wait_until_in_soil(forest, &WAITING_PAYMENTS);
 }
 
 /// Follows the upgrade guide. The check after this step finds out whether the probe's traffic has survived.
@@ -65,6 +102,9 @@ pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
     journey.probe.with_traffic(&forest.connect(), || {
         with_payments(forest, || {
             assert_eq!(forest.run_ok("upgrade grove --bundled-agent --timeout 5m")["result"], "applied");
+            if forest.runs_nimsforest {
+                wait_for_conversion(forest);
+            }
         });
     });
 
@@ -79,6 +119,33 @@ pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
     let engines = engine_pids(forest);
     let replaced = engines.iter().zip(&engines_before).filter(|(now, before)| now != before).count();
     assert!(replaced <= allowed, "the engines have changed from {engines_before:?} to {engines:?}");
+}
+
+fn wait_for_conversion(forest: &JourneyForest) {
+    let client = forest.connect();
+    let names = || client.request("STREAM.NAMES", &json!({}))["streams"].to_string();
+    wait_for_value("HELD is deleted", names, |names| names.contains("RIVER") && !names.contains("HELD"));
+    assert_eq!(forest.stream_info("RIVER")["config"]["subject_transform"]["dest"], "queued.river.>");
+}
+
+/// It would accept events, and process none.
+pub(super) fn previous_agent_is_refused(journey: &mut Journey) {
+    let agent = programs_dir().join("forest-agent");
+    let refusal =
+        journey.forest.run(&format!("upgrade grove --agent-binary {} --downgrade", agent.display())).json();
+    assert_eq!(refusal["error"]["reason"], "state_format", "{refusal:#}");
+}
+
+pub(super) fn waiting_events_of_the_old_backup_finish(journey: &mut Journey) {
+    let forest = &journey.forest;
+    assert!(!payments_in_soil(&forest.connect()).unwrap().contains(&WAITING_PAYMENTS[0]));
+
+    forest.run_ok(&format!(
+        "backup restore grove --from {BACKUP_DIR} --stream RIVER --stream HELD --overwrite --no-safety-backup --timeout 5m"
+    ));
+
+    wait_until_in_soil(forest, &WAITING_PAYMENTS);
+    wait_for_conversion(forest);
 }
 
 /// Runs `work` while NimsForest gets payments as webhooks and from an external client. None of them may be lost, and no

@@ -61,7 +61,9 @@ fn fail_over_under_webhooks_and_replace_the_active_node(journey: &mut Journey, s
         reports.find(|health| health["role"] == "active" && health["nimsforest_start"].is_object())
     });
     sender.wait_for_more();
-    let stats = sender.stop().sent_after(died_at);
+    let all = sender.stop();
+    wait_until_in_soil(forest, &all.accepted());
+    let stats = all.sent_after(died_at);
     assert!(!stats.stored().is_empty());
     assert_each_was_accepted_and_has_run_once(forest, &stats);
 
@@ -116,7 +118,7 @@ fn switchover_drops_no_chat_and_refuses_no_webhook(forest: &JourneyForest, shop:
 
     forest.run_ok(&format!("node promote grove {} --timeout 5m", standby.id));
 
-    assert_one_reply_each(forest, chats);
+    assert_eq!(wait_for_replies(forest, chats.clone()), Vec::from_iter(chats), "a chat got several replies");
     assert_every_webhook_runs_once(forest, sender);
 }
 
@@ -221,9 +223,9 @@ pub(super) fn addresses(forest: &JourneyForest) -> Vec<IpAddr> {
     forest.nodes().iter().map(|node| node.ip).collect()
 }
 
-/// Asserts that each of `chats` has got exactly one reply. The NimsForest that accepted them must have stopped.
+/// Waits until each of `chats` has a reply, and returns the chat of each reply in ascending order.
 #[track_caller]
-pub(super) fn assert_one_reply_each(forest: &JourneyForest, chats: Range<u64>) {
+pub(super) fn wait_for_replies(forest: &JourneyForest, chats: Range<u64>) -> Vec<u64> {
     let read_log = |node| NimsforestEventLog::read(&forest.data_dir(node).join("fake-nimsforest.jsonl"));
     let nodes = forest.nodes();
     let read_replies = || {
@@ -233,12 +235,10 @@ pub(super) fn assert_one_reply_each(forest: &JourneyForest, chats: Range<u64>) {
         replies
     };
 
-    // A chat that was still in RIVER is answered by the next NimsForest.
-    let expected: Vec<u64> = chats.clone().collect();
-    let replies = wait_for_value("every chat has a reply", read_replies, |replies| {
-        expected.iter().all(|chat| replies.contains(chat))
-    });
-    assert_eq!(replies, expected, "a chat got several replies");
+    for chat in chats.clone() {
+        wait_for_value("the chat has a reply", read_replies, |replies| replies.contains(&chat));
+    }
+    read_replies()
 }
 
 /// Stops `sender`, and asserts that none of its webhooks was refused, lost or run twice.

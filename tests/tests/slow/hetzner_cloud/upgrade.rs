@@ -146,7 +146,7 @@ fn agent_binary_refused_during_an_upgrade_is_not_signed(
     });
     let format_file = format_file.unwrap();
     let original = std::fs::read(&format_file).unwrap();
-    std::fs::write(&format_file, r#"{"format_version":2}"#).unwrap();
+    std::fs::write(&format_file, r#"{"format_version":3}"#).unwrap();
     assert_refused(new_agent.to_str().unwrap(), "state_format");
     cloud.for_each_machine(|machine| {
         assert!(!machine.disk_dir().join("usr-local-bin/forest-agent.before").exists());

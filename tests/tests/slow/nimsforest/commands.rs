@@ -8,13 +8,10 @@ use std::process::Command;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::netns::SimulatedHostsBridgeNetwork;
-use forest_tests::nimsforest::shop;
 use forest_tests::ssh::SimulatedSshMachines;
-use forest_tests::wait::wait_until;
 use forest_tests::{executables, nats, nimsforest};
 use serde_json::Value;
 
-use super::busy::send_chat_that_hangs;
 use crate::common::cli_host::LocalForestCliFixture;
 use crate::common::ssh::{
     dir_entry_names, machines_with_share, morpheus_command, read_registry, run_morpheus,
@@ -162,34 +159,6 @@ fn local_nimsforest_forest_keeps_its_standby_server_and_restarts_only_for_a_new_
                 == fs::read(dir.join("forest-2")).unwrap()
         );
 
-        if nimsforest::is_fake() {
-            restart_warns_of_the_work_that_it_was_allowed_to_discard(&cli, run);
-        }
         run("teardown grove").assert_exit_code(0);
     });
-}
-
-fn restart_warns_of_the_work_that_it_was_allowed_to_discard(
-    cli: &LocalForestCliFixture,
-    run: impl Fn(&str) -> CapturedCommandOutput,
-) {
-    let dir = cli.state.path();
-    shop::write_files(&dir.join("shop"));
-    fs::write(
-        dir.join("spec.yaml"),
-        "name: grove\nengine: { kind: nimsforest, files: [shop/forest.yaml] }\n",
-    )
-    .unwrap();
-    run("apply -f spec.yaml --timeout 5m").assert_exit_code(0);
-    send_chat_that_hangs();
-    let log = dir.join("morpheus/local/forests/grove/grove-node-1/state/log/engine.log");
-    wait_until("the nim has taken the chat", || {
-        fs::read_to_string(&log).unwrap().contains("[Nim:chat] Processing leaf").then_some(())
-    });
-
-    let mut command =
-        cli.raw_command(&["node", "restart", "grove", "--yes", "--accept-data-loss", "--timeout", "20s"]);
-    let restart = run_command(&mut command).assert_exit_code(0);
-
-    assert!(restart.stderr.contains("nimsforest_work_lost"), "{restart:?}");
 }

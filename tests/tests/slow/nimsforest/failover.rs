@@ -3,11 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
-use forest_agent::testing::nimsforest::{HELD, HUMUS, LEASE_STREAM, RIVER, SOIL};
+use forest_agent::testing::nimsforest::{HUMUS, LEASE_STREAM, RIVER, SOIL};
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::nimsforest::{
-    NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions, is_input_paused,
-};
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher, PaymentPublisherOptions};
 use forest_tests::process;
 use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
@@ -31,7 +29,7 @@ pub(super) fn wait_for_active_host(forest: &NimsforestFixture, hosts: &[usize]) 
 #[track_caller]
 pub(super) fn wait_until_replicated(forest: &NimsforestFixture, n: usize) {
     let client = forest.client(n);
-    for name in [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD] {
+    for name in [LEASE_STREAM, RIVER, HUMUS, SOIL] {
         wait_for_value(
             &format!("{name} has three current replicas"),
             || {
@@ -126,13 +124,12 @@ pub(super) fn leader_host(
     })
 }
 
-/// Waits until host `n` leads the streams that NimsForest writes to, and has resumed its input.
+/// Waits until host `n` leads the streams that NimsForest writes to.
 #[track_caller]
 pub(super) fn wait_until_leading(forest: &NimsforestFixture, n: usize) {
     let client = forest.client(n);
     let find_leaders = || [HUMUS, SOIL].map(|stream| leader_host(forest, &client, stream));
     wait_for_value("the active node leads HUMUS and KV_SOIL", find_leaders, |hosts| *hosts == [n, n]);
-    wait_until("the input is resumed", || (!is_input_paused(&client)).then_some(()));
 }
 
 /// Returns the hosts other than `n`.

@@ -40,7 +40,7 @@ fn nimsforest_killed_soon_after_a_stream_replica_scale_up_loses_no_messages(fore
     wait_for_more_acks(&publisher);
     kill_and_wait_for_restart(forest, first);
     wait_for_more_acks(&publisher);
-    forest.assert_only_payments_in_flight_lost(first, &publisher.stop());
+    forest.assert_only_unanswered_writes_lost(first, &publisher.stop());
 }
 
 /// The lease holder gives its leaderships away before a start, but only its replica can win an election here. The other

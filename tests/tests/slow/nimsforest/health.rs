@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::Ipv4Addr;
 
-use forest_tests::client::publish_with_retry;
 use forest_tests::nimsforest::{self, NimsforestFixture, NimsforestLoadPublisher, engine_log, shop};
 use forest_tests::node::Node;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -39,8 +38,12 @@ pub(super) fn wait_for_warning(node: &Node, reason: &str, text: &str) {
         &format!("the check warns with {reason} about {text}"),
         || node.check("engine:process"),
         |check| {
-            let has_text = check["output"].as_str().is_some_and(|output| output.contains(text));
-            check["status"] == "warn" && check["reason"] == reason && has_text
+            let is_match = |warning: &Value| {
+                let message = warning["output"].as_str().or(warning["cause"].as_str());
+                warning["reason"] == reason && message.is_some_and(|message| message.contains(text))
+            };
+            let mut warnings = check["other_warnings"].as_array().into_iter().flatten().chain([check]);
+            check["status"] == "warn" && warnings.any(is_match)
         },
     );
 }
@@ -65,8 +68,8 @@ fn problems_of_a_running_nimsforest_are_warnings() {
     fs::write(forest.path("forest.yaml"), [WEBHOOK_SOURCE, TREE].concat()).unwrap();
     start_configured_node(&mut forest);
     missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much_logging(&forest);
-    polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted(&forest);
-    write_that_times_out_is_dropped_and_reported(&forest);
+    polling_logs_nothing(&forest);
+    failed_write_to_humus_is_repeated_and_one_to_soil_is_reported(&forest);
     if nimsforest::is_fake() {
         text_of_a_sender_only_informs_and_is_marked_as_a_quotation(&forest);
     }
@@ -85,11 +88,12 @@ fn text_of_a_sender_only_informs_and_is_marked_as_a_quotation(forest: &Nimsfores
     assert_eq!(node.engine_pid(), pid);
 }
 
-fn write_that_times_out_is_dropped_and_reported(forest: &NimsforestFixture) {
+fn failed_write_to_humus_is_repeated_and_one_to_soil_is_reported(forest: &NimsforestFixture) {
+    let node = &forest.nodes[0];
     let client = forest.client(1);
     let pay = || NimsforestLoadPublisher::publish_backlog(&forest.network, 1, 1, true).acknowledged;
 
-    for (stream, logged) in [("HUMUS", "Error handling"), ("KV_SOIL", "Error processing compost")] {
+    for stream in ["HUMUS", "KV_SOIL"] {
         // A subscriber that never responds takes the place of the stream, like a leader that has just died.
         let update = format!("STREAM.UPDATE.{stream}");
         let config = client.request(&format!("STREAM.INFO.{stream}"), &Value::Null)["config"].take();
@@ -99,13 +103,19 @@ fn write_that_times_out_is_dropped_and_reported(forest: &NimsforestFixture) {
         let subscriber = client.run(async |js| js.client().subscribe(subjects).await.unwrap());
         client.request(&update, &deaf_config);
 
-        let dropped = pay();
-        wait_for_warning(&forest.nodes[0], "nimsforest_write_lost", logged);
+        let payment = pay();
+        if stream == "HUMUS" {
+            wait_until("the write has failed", || {
+                node.log().contains("feeding its events again").then_some(())
+            });
+        } else {
+            wait_for_warning(node, "nimsforest_write_lost", "Error processing compost");
+        }
 
         client.run(async |_| drop(subscriber));
         client.request(&update, &config);
         forest.wait_for_tasks(1, &pay());
-        assert!(!nimsforest::payments_in_soil(&client).unwrap().contains(&dropped[0]));
+        assert_eq!(nimsforest::payments_in_soil(&client).unwrap().contains(&payment[0]), stream == "HUMUS");
     }
 
     // The warning ends after a minute, but the event stays.
@@ -135,25 +145,12 @@ fn missing_and_broken_tree_scripts_are_warnings_that_survive_a_reload_after_much
     forest.wait_until_healthy(2);
 }
 
-fn polling_logs_nothing_and_an_undecodable_message_is_a_warning_until_it_is_deleted(
-    forest: &NimsforestFixture,
-) {
+fn polling_logs_nothing(forest: &NimsforestFixture) {
     let node = &forest.nodes[0];
     wait_for_seconds_of_uptime(node, 3);
     let log = engine_log(node);
     assert!(log.contains("Management API at"), "{log}");
     assert!(!log.contains("[API] GET") && !log.contains("[API] OPTIONS"), "{log}");
-
-    let client = forest.client(1);
-    client.run(async |jetstream| publish_with_retry(&jetstream, "river.general.canary", "not JSON").await);
-    wait_for_warning(node, "nimsforest_undecodable_message", "river.general.canary");
-
-    client.run(async |jetstream| {
-        let stream = jetstream.get_stream("RIVER").await.unwrap();
-        let message = stream.get_last_raw_message_by_subject("river.general.canary").await.unwrap();
-        stream.delete_message(message.sequence).await.unwrap();
-    });
-    forest.wait_until_healthy(2);
 }
 
 /// Posts `body` to the webhook port of host `n` with a signature made with `secret`, and returns the status code.

@@ -32,7 +32,7 @@ fn kills_of_the_active_process_and_of_its_host_lose_no_messages() {
 
     // All publishers stop first, or a busy machine could not work off the backlog of the outages in time.
     for payments in publishers.map(NimsforestLoadPublisher::stop) {
-        forest.assert_only_payments_in_flight_lost(active, &payments);
+        forest.assert_no_messages_lost(active, &payments);
     }
 }
 

@@ -41,7 +41,7 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
         wait_until_replicated(&forest, active_host);
         HOSTS.into_iter().filter(|n| *n != active_host).for_each(|n| wait_until_standby(&forest, n));
         assert_eq!(wait_for_active_host(&forest, &HOSTS), active_host);
-        forest.assert_only_payments_in_flight_lost(active_host, &publisher.stop());
+        forest.assert_only_unanswered_writes_lost(active_host, &publisher.stop());
         first = active_host;
     }
 }

@@ -1,6 +1,5 @@
 //! Forests whose engine is the fake NimsForest, or the binary that `FOREST_TEST_NIMSFOREST` names.
 
-mod busy;
 mod changes;
 mod commands;
 mod conformance;
@@ -16,5 +15,6 @@ mod ports;
 mod routes;
 mod servers;
 mod silent_host;
+mod stalls;
 mod store_sync;
 mod webhooks;

@@ -2,10 +2,7 @@
 
 use forest_agent::testing::nimsforest::{HUMUS, SOIL};
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::nimsforest::{
-    NimsforestFixture, NimsforestLoadPublisher, is_input_paused, payments_in_soil,
-};
-use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use serde_json::json;
 
 use super::failover::{
@@ -20,7 +17,6 @@ fn leaders_of_the_output_streams_follow_nimsforest() {
     let active = start_three_nodes(&mut forest, NimsforestFixture::start_node);
 
     leaders_return_after_an_election_and_waiting_payments_are_delivered(&forest, active);
-    failed_move_is_reported_and_resumes_the_input(&forest, active);
     standby_hands_over_to_another_if_the_active_node_has_no_replica(&mut forest);
 }
 
@@ -35,38 +31,11 @@ fn leaders_return_after_an_election_and_waiting_payments_are_delivered(
     let client = forest.client(active);
     for (stream, standby) in [HUMUS, SOIL].into_iter().zip(other_hosts(active)) {
         elect(&client, stream, &forest.nodes[standby - 1].id);
-        wait_until("the input is paused", || is_input_paused(&client).then_some(()));
-
-        // No later message follows that would wake the consumer.
         let payment = NimsforestLoadPublisher::publish_backlog(&forest.network, active, 1, true);
 
         wait_until_leading(forest, active);
         forest.wait_for_tasks(active, &payment.acknowledged);
     }
-}
-
-fn failed_move_is_reported_and_resumes_the_input(forest: &NimsforestFixture, active: usize) {
-    let client = forest.client(active);
-    let compost = json!({"entity": "busy", "action": "create", "data": {}, "nim": "test"}).to_string();
-    let keep_busy = || {
-        client
-            .run(async |js| js.client().publish("humus.test.create", compost.clone().into()).await.unwrap());
-    };
-
-    elect(&client, HUMUS, &forest.nodes[other_hosts(active)[0] - 1].id);
-    let read_events = || {
-        keep_busy();
-        forest.get_json(active, 8223, "/events").to_string()
-    };
-    wait_for_value("the move has failed", read_events, |events| events.contains("did not become idle"));
-
-    let payment = NimsforestLoadPublisher::publish_backlog(&forest.network, active, 1, true);
-    wait_until("the payment has a task although the move keeps failing", || {
-        keep_busy();
-        payments_in_soil(&client).ok()?.contains(&payment.acknowledged[0]).then_some(())
-    });
-
-    wait_until_leading(forest, active);
 }
 
 fn standby_hands_over_to_another_if_the_active_node_has_no_replica(forest: &mut NimsforestFixture) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use forest_agent::testing::nimsforest::{
-    self, HELD, LEASE_STREAM, LeaderLease, LeaderLeaseState, LeaderLeaseStreamClient, LeaderLeaseTracker,
+    self, LEASE_STREAM, LeaderLease, LeaderLeaseState, LeaderLeaseStreamClient, LeaderLeaseTracker,
     LeaseWrite, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, StreamStatus,
 };
 use forest_basics::wait::Poller;
@@ -314,10 +314,7 @@ async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_
 
 #[tokio::test]
 #[ignore = "slow: make test-slow"]
-async fn preparations_for_a_start_finish_under_a_leader_that_removes_messages_without_responding() {
-    // It takes more batches than the retries of a single one could move.
-    const BACKLOG: usize = 400;
-
+async fn gap_is_closed_under_a_leader_that_removes_messages_without_responding() {
     let mut cluster = TestCluster::start().await;
     let api = cluster.client(1).await;
     let filler = filler_subject("ORDERS");
@@ -327,26 +324,19 @@ async fn preparations_for_a_start_finish_under_a_leader_that_removes_messages_wi
         state.streams.iter().all(is_fully_replicated)
     })
     .await;
-    for subject in ["orders", &filler].into_iter().chain(["river.payment"; BACKLOG]) {
+    for subject in ["orders", &filler] {
         let publish = async || api.request(subject, "".into(), WAIT_TIMEOUT).await.ok();
         until("the message is stored", publish).await;
     }
 
-    leave_first_server_in_recovery_mode(&mut cluster, &["ORDERS", RIVER]).await;
+    leave_first_server_in_recovery_mode(&mut cluster, &["ORDERS"]).await;
     let api = cluster.client(1).await;
-    for stream in ["ORDERS", RIVER] {
-        lead_from_first_server(&api, stream).await;
-        let purge =
-            api.jetstream_request(&format!("STREAM.PURGE.{stream}"), &json!({"filter": "none"})).await;
-        assert!(matches!(purge.unwrap_err().cause, NatsRequestErrorCause::TimedOut(_)));
-    }
+    lead_from_first_server(&api, "ORDERS").await;
+    let purge = api.jetstream_request("STREAM.PURGE.ORDERS", &json!({"filter": "none"})).await;
+    assert!(matches!(purge.unwrap_err().cause, NatsRequestErrorCause::TimedOut(_)));
 
     close_gap(&api, "ORDERS", &[]).await.unwrap();
-    let moved = nimsforest::set_backlog_aside(&api, "n1", &["river.>".to_owned()]).await.unwrap();
 
-    assert_eq!(moved, BACKLOG);
-    assert_eq!(api.stream_info(RIVER).await.unwrap().state.messages, 0);
-    assert_eq!(api.stream_info(HELD).await.unwrap().state.messages, BACKLOG as u64);
     api.request("orders", "".into(), WAIT_TIMEOUT).await.unwrap();
     let orders = api.stream_info("ORDERS").await.unwrap();
     assert_eq!((orders.state.messages, orders.config.subjects), (2, vec!["orders".to_owned()]));

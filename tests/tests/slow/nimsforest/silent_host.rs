@@ -13,6 +13,6 @@ fn first_instance_on_the_successor_of_a_silent_host_keeps_running() {
         let outcome = forest.fail_over();
         eprintln!("failover {round}: {outcome:?}");
         assert_eq!(outcome.starts, 1, "failover {round}: {outcome:?}");
-        forest.assert_only_payments_in_flight_lost();
+        forest.assert_no_messages_lost();
     }
 }

@@ -8,7 +8,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use forest_agent::testing::nimsforest::WEBHOOK_STREAM;
 use forest_tests::client::publish_with_retry;
 use forest_tests::nimsforest::shop::{self, Webhook};
-use forest_tests::nimsforest::{NimsforestFixture, WebhookLoadSender, WebhookTransport};
+use forest_tests::nimsforest::{MAX_REPEATED_EVENTS, NimsforestFixture, WebhookLoadSender, WebhookTransport};
 use forest_tests::wait::{WAIT_TIMEOUT, wait_for_value, wait_until};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
@@ -176,6 +176,7 @@ fn only_webhooks_in_flight_fail_when_the_power_does(
     );
     assert_eq!(later.refusals(), [""; 0]);
     assert!(!later.stored().is_empty());
+    assert!(forest.wait_for_tasks(successor, &all.accepted()) <= MAX_REPEATED_EVENTS);
     assert_eq!(forest.wait_for_tasks(successor, &later.accepted()), 0, "some webhooks have run twice");
 }
 

@@ -2,17 +2,23 @@
 //! services.
 
 use std::fs;
+use std::net::Ipv4Addr;
+use std::ops::Range;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
+use std::time::Instant;
 
-use forest_tests::chat_services::{API_KEY, BOT_TOKEN, ChatServices, PLAIN_TEXT_WORD};
+use forest_tests::chat_services::{API_KEY, BOT_TOKEN, ChatServices, PLAIN_TEXT_WORD, SLOW_WORD};
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
+use forest_tests::nimsforest::{HumusTaskCounter, MAX_REPEATED_EVENTS, publish_burst};
 use forest_tests::pebble::{PebbleServer, SHORTLIVED_LIFETIME};
-use forest_tests::wait::wait_for_value;
-use forest_tests::{nats, nimsforest};
-use serde_json::json;
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{nats, nimsforest, process};
+use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use super::documentation::{install_programs, read_page};
 use super::programs::test_file;
@@ -79,6 +85,26 @@ impl BotFixture {
         run_command(&mut self.shell(&format!("curl --fail --json '{update}' {url}"))).assert_exit_code(0);
     }
 
+    fn node_with_role(&self, role: &str) -> Value {
+        let status = run_command(&mut self.shell("morpheus status nims --json")).json();
+        status["nodes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .find(|node| node["health"]["role"] == role)
+            .unwrap()
+            .clone()
+    }
+
+    /// Waits until each of `chats` has a reply, and returns the number of further replies.
+    fn count_repeated_replies(&self, chats: Range<i64>) -> usize {
+        for chat in chats.clone() {
+            let has_reply = || self.services.state().replies.iter().any(|(id, _)| *id == chat.to_string());
+            wait_until("the chat has a reply", || has_reply().then_some(()));
+        }
+        std::mem::take(&mut self.services.state().replies).len() - chats.count()
+    }
+
     #[track_caller]
     fn wait_for_replies(&self, chats: &[i64]) {
         let take_replies = || self.services.state().replies.clone();
@@ -112,4 +138,45 @@ fn readme_leads_to_a_telegram_bot_that_answers_every_chat() {
 
     bot.send_chat(11, PLAIN_TEXT_WORD);
     bot.wait_for_replies(&[11]);
+
+    kill_loses_no_chat_and_no_payment(&bot);
+    planned_stops_repeat_no_chat(&bot);
+}
+
+fn kill_loses_no_chat_and_no_payment(bot: &BotFixture) {
+    let pid = bot.node_with_role("active")["health"]["engine"]["pid"].take();
+    let client = bot.cloud.network().in_namespace(bot.cloud.server_hosts()[0].0, || {
+        BlockingJetStreamTestClient::connect(&[(Ipv4Addr::LOCALHOST, 4222).into()])
+    });
+    let chats = 100..120;
+    chats.clone().for_each(|chat| bot.send_chat(chat, SLOW_WORD));
+    let payments = publish_burst(&client, 3000);
+
+    process::signal(serde_json::from_value(pid).unwrap(), Signal::KILL);
+
+    let repeated_chats = bot.count_repeated_replies(chats);
+    let mut tasks = HumusTaskCounter::default();
+    let count_missing = || tasks.refresh(&client).then(|| tasks.missing(&payments).len());
+    wait_for_value("every payment has a task", count_missing, |missing| *missing == Some(0));
+    println!("kill -9: {} payments and {repeated_chats} chats were repeated", tasks.duplicates(&payments));
+    assert!(tasks.duplicates(&payments) <= MAX_REPEATED_EVENTS && repeated_chats <= 1);
+}
+
+fn planned_stops_repeat_no_chat(bot: &BotFixture) {
+    let pid = serde_json::from_value(bot.node_with_role("active")["health"]["engine"]["pid"].take()).unwrap();
+    let standby = bot.node_with_role("standby")["node_id"].take();
+    let chats = 200..260;
+    chats.clone().for_each(|chat| bot.send_chat(chat, SLOW_WORD));
+
+    let started_at = Instant::now();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("NimsForest has stopped", || (!process::is_running(pid)).then_some(()));
+            println!("NimsForest stopped {:.1?} after the command began", started_at.elapsed());
+        });
+        let script = format!("morpheus node promote nims {standby}; morpheus node restart nims");
+        run_command(&mut bot.shell(&script)).assert_exit_code(0);
+    });
+
+    assert_eq!(bot.count_repeated_replies(chats), 0);
 }

@@ -144,7 +144,7 @@ fn upgrade_and_repair_over_ssh_keep_the_installed_agent_if_the_new_binary_is_ref
 
     let _ = machines.run(1, "systemctl stop forest-agent").assert_exit_code(0);
     let version_file = machines.disk_path(1, "var-lib/forest-agent/format.json");
-    fs::write(&version_file, r#"{"format_version":2}"#).unwrap();
+    fs::write(&version_file, r#"{"format_version":3}"#).unwrap();
     let repair = "node repair grove --json --yes";
     let refused = run_plant(machines, repair).assert_exit_code(1).json();
     assert_eq!(refused["error"]["reason"], "state_format", "{refused:#}");

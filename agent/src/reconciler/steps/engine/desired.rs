@@ -24,7 +24,7 @@ use crate::servers::engine::nats_config::{
 use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::tls_files::ServerTlsFiles;
-use crate::servers::engine::{Engine, EngineProperties, configured_engine, launch_options, nats_server};
+use crate::servers::engine::{Engine, configured_engine, launch_options, nats_server};
 
 /// The engine's desired state.
 pub(super) enum DesiredEngine {
@@ -230,7 +230,6 @@ fn member_spec(
     let config_path = StateFileKind::EngineConfig.path(settings);
     let command = nats_server::command(binary, &config_path, &engine.data_dir)
         .run_as(engine.user.as_deref(), Some(&engine.data_dir));
-    let config =
-        config.render_with(options).with_subject_mapping(EngineProperties::of(settings).subject_mapping);
+    let config = config.render_with(options);
     ServerLaunchSpec { command, config_path, config, extra_files: Vec::new() }
 }

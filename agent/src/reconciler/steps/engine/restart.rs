@@ -145,9 +145,7 @@ impl EngineReconcileStep {
                 if let Some(restarts) = &self.restarts
                     && observed.nimsforest.runs.pid() == Some(pid)
                 {
-                    // The command that has requested the restart has waited for NimsForest already.
-                    planned_stop::prepare_urgent_stop(&restarts.context.observed, pid, &NextStart::InPlace)
-                        .await;
+                    planned_stop::prepare_stop(&restarts.context, pid, &NextStart::InPlace).await;
                 } else {
                     planned_stop::hold_webhooks_until_exit(&observed.nimsforest.webhooks, pid).await;
                 }

@@ -2,7 +2,7 @@
 //!
 //! NimsForest cannot start on a store that it has used before, because the consumers from its previous run are in the
 //! way. It is therefore always started from a standby server that uses the same store and server name and has deleted
-//! those consumers and set the waiting messages aside. Whenever NimsForest exits, the supervisor immediately starts the
+//! those consumers. Whenever NimsForest exits, the supervisor immediately starts the
 //! standby server again.
 
 use std::time::{Duration, Instant};
@@ -23,14 +23,15 @@ use super::action::EngineProcessAction;
 use super::desired::EngineRunSpec;
 use crate::host::blocking::run_blocking;
 use crate::nimsforest::plan::single_replica_on;
-use crate::nimsforest::{holding, streams};
+use crate::nimsforest::queue::conversion;
+use crate::nimsforest::streams;
 use crate::node::nimsforest::role::DesiredNimsforestRole;
 use crate::node::nimsforest::runs::NimsforestRunHistory;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::reconciler::steps::ReconcileDecision;
 use crate::servers::engine::files;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
-use crate::servers::engine::nimsforest::forest_yaml::watched_subjects;
+use crate::servers::engine::nimsforest::forest_yaml::{ForestYaml, watched_subjects};
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
@@ -141,7 +142,7 @@ impl EngineReconcileStep {
             downgrade_guard.check_binary(&spec.command.binary)?;
             spec.command.service_user()?;
             spec.write()?;
-            Ok(watched_subjects(&spec.command))
+            Ok(watched_subjects(ForestYaml::read(&spec.command).as_ref()))
         })
         .await?;
 
@@ -160,7 +161,7 @@ impl EngineReconcileStep {
         wait_until_consumer_unbound(&client).await.map_err(to_fault)?;
         self.move_streams_to_founder(observed, &client).await.map_err(to_fault)?;
         streams::advance_humus_to_decomposer(&client).await.map_err(to_fault)?;
-        let held_count = holding::set_backlog_aside(&client, self.settings.node.as_str(), &watched_subjects)
+        conversion::prepare_start(&client, &self.settings, &observed.share, &watched_subjects)
             .await
             .map_err(to_fault)?;
 
@@ -175,10 +176,8 @@ impl EngineReconcileStep {
                 format!("deleted stale consumers from previous runs: {}", format_name_list(deleted_consumers))
             }
         };
-        let reason = format!(
-            "replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}; \
-             waiting messages set aside: {held_count}"
-        );
+        let reason =
+            format!("replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}");
         let command = nimsforest_spec.command.clone();
         self.request_run(ChildProcessControlRequest::RunOnce {
             replace_pid: pid,

@@ -48,7 +48,7 @@ pub(super) fn render_local(
         }
     });
     if node.accounts.is_empty() {
-        text.mappings(&mappings);
+        text.top_level_mappings(&mappings, node);
     } else {
         text.value("no_auth_user", &quote(ANONYMOUS_LOGIN.as_bytes()));
     }
@@ -70,8 +70,6 @@ pub(super) fn render_external(
     let common_mappings: Map<_, _> = domains.iter().copied().flat_map(domain_mappings).collect();
     let mut default_mappings = std::mem::take(&mut text.default_mappings);
     default_mappings.extend(common_mappings.clone());
-    default_mappings
-        .extend(rules.mapping.map(|(source, destination)| (source.to_owned(), destination.into())));
 
     let render_users = |block: &mut NatsConfigTextBuilder, account: &str| {
         let users = clients.users.iter().filter(|user| logins::server_account(user) == account);
@@ -104,7 +102,7 @@ pub(super) fn render_external(
     if node.accounts.is_empty() {
         // This block is needed even if it is empty. A server that has only system users would admit anonymous clients.
         text.block("authorization", |block| render_users(block, DEFAULT_ACCOUNT));
-        text.mappings(&default_mappings);
+        text.top_level_mappings(&default_mappings, node);
     }
 }
 

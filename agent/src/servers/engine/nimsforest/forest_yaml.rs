@@ -1,19 +1,14 @@
-//! Finds the subjects of `RIVER` that NimsForest's trees will consume as soon as it starts.
-//!
-//! The trees in `forest.yaml` start before the treehouses and nims in that file, so they lose waiting messages just as
-//! the built-in trees do (`Forest.Start` in NimsForest's `pkg/runtime/forest.go`).
+//! Reads the components in NimsForest's configuration file, `forest.yaml`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
 use std::path::Path;
 
-pub use forest_core::streams::BUILT_IN_SUBJECTS;
+use forest_core::streams::BUILT_IN_SUBJECTS;
 use forest_host::engine_dir::{EngineOwnedDir, if_exists};
 use forest_host::supervisor::ChildCommand;
 use forest_shared_file::safe_open::open_configured;
 use serde::Deserialize;
-
-use super::stream_names::RIVER_SUBJECTS;
 
 /// The variable that names NimsForest's configuration file.
 const CONFIG_VARIABLE: &str = "FOREST_CONFIG";
@@ -22,30 +17,75 @@ pub const DEFAULT_CONFIG_PATHS: [&str; 3] =
     ["config/forest.yaml", "/etc/nimsforest/forest.yaml", "forest.yaml"];
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
 
-#[derive(Deserialize)]
-struct ForestYamlTrees {
-    trees: Option<BTreeMap<String, ForestYamlTree>>,
+/// The components of a `forest.yaml` by name, with the subjects that connect them.
+#[derive(Debug, Default, Deserialize)]
+pub struct ForestYaml {
+    trees: Option<BTreeMap<String, ConfiguredTree>>,
+    pub treehouses: Option<BTreeMap<String, ConfiguredSubscriber>>,
+    pub nims: Option<BTreeMap<String, ConfiguredSubscriber>>,
+    pub songbirds: Option<BTreeMap<String, ConfiguredSongbird>>,
 }
 
-#[derive(Deserialize)]
-struct ForestYamlTree {
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct ConfiguredTree {
     watches: String,
+    pub publishes: String,
 }
 
-/// Returns the subject filters that NimsForest consumes when it is started with `command`. This call blocks.
-///
-/// Every subject counts as watched if the configuration file cannot be read or parsed. NimsForest may still be able to
-/// use it, because it has another YAML parser and follows symbolic links in its working directory.
-pub fn watched_subjects(command: &ChildCommand) -> Vec<String> {
-    let Some(configured) = read_forest_yaml(command).ok().and_then(|text| configured_subjects(&text)) else {
-        return vec![RIVER_SUBJECTS.to_owned()];
-    };
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct ConfiguredSubscriber {
+    pub subscribes: String,
+    pub publishes: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct ConfiguredSongbird {
+    pub listens: String,
+}
+
+impl ConfiguredTree {
+    /// Returns the subject filter of the tree's consumer. NimsForest adds the prefix if it is missing.
+    pub fn filter(&self) -> String {
+        if self.watches.starts_with("river.") {
+            self.watches.clone()
+        } else {
+            format!("river.{}", self.watches)
+        }
+    }
+}
+
+impl ForestYaml {
+    /// Returns `None` if `text` does not parse. NimsForest may still be able to use it, because it has another YAML parser.
+    pub fn parse(text: &str) -> Option<Self> {
+        serde_saphyr::from_str::<Option<Self>>(text).ok().map(Option::unwrap_or_default)
+    }
+
+    /// Reads the file that NimsForest uses when it is started with `command`. Returns `None` if it cannot be read or parsed.
+    /// This call blocks.
+    pub fn read(command: &ChildCommand) -> Option<Self> {
+        Self::parse(&read_forest_yaml(command).ok()?)
+    }
+
+    /// Returns the trees that can have a consumer.
+    pub fn trees(&self) -> impl Iterator<Item = &ConfiguredTree> {
+        self.trees.iter().flat_map(BTreeMap::values).filter(|tree| is_valid_filter(&tree.filter()))
+    }
+}
+
+/// Returns the subject filters of the built-in trees and of those in `config`. Without one, every subject counts as watched.
+pub fn watched_subjects(config: Option<&ForestYaml>) -> Vec<String> {
+    let Some(config) = config else { return vec!["river.>".to_owned()] };
     let built_in = BUILT_IN_SUBJECTS.map(str::to_owned);
-    built_in.into_iter().chain(configured).collect::<BTreeSet<_>>().into_iter().collect()
+    let filters: BTreeSet<_> =
+        built_in.into_iter().chain(config.trees().map(ConfiguredTree::filter)).collect();
+    filters.into_iter().collect()
 }
 
-/// Returns the text of the configuration file that NimsForest uses when it is started with `command`. It is empty if
-/// there is none. This call blocks.
+/// Returns the text of the file that NimsForest uses when it is started with `command`. It is empty if there is none.
+/// This call blocks.
 ///
 /// # Errors
 /// Fails if the file cannot be read.
@@ -74,16 +114,6 @@ fn read_config(working_dir: &Path, path: &Path) -> io::Result<String> {
     io::read_to_string(file.take(MAX_CONFIG_BYTES))
 }
 
-/// Returns the filters of the trees in a `forest.yaml`, or `None` if it does not parse.
-fn configured_subjects(text: &str) -> Option<Vec<String>> {
-    let trees = serde_saphyr::from_str::<Option<ForestYamlTrees>>(text).ok()?.and_then(|config| config.trees);
-    let filters = trees.into_iter().flat_map(BTreeMap::into_values).map(|tree| tree.watches);
-    // NimsForest adds the prefix if it is missing.
-    let filters =
-        filters.map(|filter| if filter.starts_with("river.") { filter } else { format!("river.{filter}") });
-    Some(filters.filter(|filter| is_valid_filter(filter)).collect())
-}
-
 /// Returns whether a consumer can have this filter. NimsForest reports any other as a failure of its tree.
 fn is_valid_filter(filter: &str) -> bool {
     let literal_part = filter.strip_suffix(".>").unwrap_or(filter);
@@ -97,6 +127,14 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    fn watched_with(command: &ChildCommand) -> Vec<String> {
+        watched_subjects(ForestYaml::read(command).as_ref())
+    }
+
+    fn configured_subjects(text: &str) -> Option<Vec<String>> {
+        Some(ForestYaml::parse(text)?.trees().map(ConfiguredTree::filter).collect())
+    }
 
     #[test]
     fn watched_subjects_include_the_valid_filters_of_the_trees_in_forest_yaml() {
@@ -117,9 +155,9 @@ mod tests {
         };
         write("forest.yaml", "river.a");
         write("other.yaml", "river.b");
-        assert_eq!(watched_subjects(&command), ["river.a", "river.general.>", "river.stripe.webhook"]);
-        assert_eq!(watched_subjects(&command.clone().env(CONFIG_VARIABLE, "other.yaml"))[0], "river.b");
-        assert_eq!(watched_subjects(&command.env(CONFIG_VARIABLE, "missing.yaml"))[0], "river.a");
+        assert_eq!(watched_with(&command), ["river.a", "river.general.>", "river.stripe.webhook"]);
+        assert_eq!(watched_with(&command.clone().env(CONFIG_VARIABLE, "other.yaml"))[0], "river.b");
+        assert_eq!(watched_with(&command.env(CONFIG_VARIABLE, "missing.yaml"))[0], "river.a");
     }
 
     #[test]
@@ -127,13 +165,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("other.yaml"), "trees: { a: { watches: river.a } }").unwrap();
         std::os::unix::fs::symlink("other.yaml", dir.path().join("forest.yaml")).unwrap();
-        assert_eq!(watched_subjects(&ChildCommand::new("/opt/forest").cwd(dir.path())), [RIVER_SUBJECTS]);
+        assert_eq!(watched_with(&ChildCommand::new("/opt/forest").cwd(dir.path())), ["river.>"]);
     }
 
     #[test]
     fn every_subject_counts_as_watched_if_forest_yaml_does_not_parse() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("forest.yaml"), "trees: [").unwrap();
-        assert_eq!(watched_subjects(&ChildCommand::new("/opt/forest").cwd(dir.path())), [RIVER_SUBJECTS]);
+        assert_eq!(watched_with(&ChildCommand::new("/opt/forest").cwd(dir.path())), ["river.>"]);
     }
 }

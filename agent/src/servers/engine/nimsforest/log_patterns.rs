@@ -1,13 +1,12 @@
 //! Recognizes the lines in NimsForest's log that explain a failure or apply for the whole run. This module does no I/O.
 //!
 //! A sender can make NimsForest log any text, even as a line of its own. No request reaches it before it is operational,
-//! so only the lines before that count as facts ([`find_startup_fault`]). Later ones only inform ([`find_warning`]).
+//! so only the lines before that count as facts ([`find_startup_faults`]). Later ones only inform ([`find_warnings`]).
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_host::supervisor::{ChildLogLineRetentionClass, RetainedLogLine};
 
-use super::logged_work::SONGBIRD_START_PREFIX;
 use crate::servers::engine::diagnose::{EngineLogDiagnosisRule, quote_log_line, substring_rule};
 use crate::servers::log_line::has_message;
 
@@ -27,11 +26,10 @@ pub const WEBHOOK_ADDRESS_PREFIX: &str = "[WebhookServer] Listening on ";
 pub const WEBHOOK_ERROR_PREFIX: &str = "[WebhookServer] Server error:";
 /// Start of the message with which NimsForest skips one tree or source, for example because of its script.
 const SKIPPED_COMPONENT_PREFIX: &str = "[Forest] Warning: ";
-/// Start of the message with which NimsForest rejects a message. The server then redelivers it immediately.
-const UNDECODABLE_PREFIXES: [&str; 2] = ["[River] Failed to unmarshal", "[Humus] Failed to unmarshal"];
-/// Start of the text with which a built-in nim, the decomposer and a nim of forest.yaml give up on an event.
-const FAILED_EVENT_PREFIXES: [&str; 3] =
-    ["Error handling ", "Error processing compost", "Warning: failed to record to humus"];
+/// Start of the message with which the decomposer rejects a message. The server then redelivers it immediately.
+const UNDECODABLE_PREFIX: &str = "[Humus] Failed to unmarshal";
+/// Start of the message with which the decomposer gives up on a task.
+const FAILED_TASK_PREFIX: &str = "[Decomposer] Error processing compost";
 /// The errors of the Go NATS client for a write that a stream has not acknowledged.
 const UNACKNOWLEDGED_WRITE_ERRORS: [&str; 2] = ["nats: timeout", "nats: no response from stream"];
 /// The remedy for a request that Anthropic's API answers with status 404.
@@ -48,7 +46,7 @@ fn strip_timestamp(line: &str) -> Option<&str> {
 }
 
 /// Returns the message of a log line. Patterns match its start, because the rest can quote what a client has sent.
-pub(super) fn message_of(line: &str) -> &str {
+pub fn message_of(line: &str) -> &str {
     strip_timestamp(line).unwrap_or(line).trim_start()
 }
 
@@ -76,12 +74,10 @@ fn is_unsent_reply(message: &str) -> bool {
         && (text.starts_with("Failed to ") || text.starts_with("Ignoring "))
 }
 
-/// Returns whether `message` reports a write to `HUMUS` or `KV_SOIL` that got no response. NimsForest never repeats it.
+/// Returns whether `message` reports a write to `KV_SOIL` that got no response. NimsForest never repeats it.
 fn is_lost_write(message: &str) -> bool {
-    let Some((component, text)) = message.split_once("] ") else { return false };
-    component.starts_with('[')
-        && FAILED_EVENT_PREFIXES.iter().any(|prefix| text.starts_with(prefix))
-        && UNACKNOWLEDGED_WRITE_ERRORS.iter().any(|error| text.ends_with(error))
+    message.starts_with(FAILED_TASK_PREFIX)
+        && UNACKNOWLEDGED_WRITE_ERRORS.iter().any(|error| message.ends_with(error))
 }
 
 /// Returns whether `message` reports that none of the components in forest.yaml runs.
@@ -106,17 +102,13 @@ pub fn quote_message(line: &RetainedLogLine) -> String {
     quote_log_line(message_of(&line.redacted).trim_start_matches(WARNING_PREFIX))
 }
 
-fn is_undecodable(message: &str) -> bool {
-    UNDECODABLE_PREFIXES.iter().any(|prefix| message.starts_with(prefix))
-}
-
 /// Classifies a log line of any child process by how long it stays relevant.
 pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
     let message = message_of(line);
     let prefixes = [WARNING_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
-    if EVENT_PROBLEMS.iter().any(|problem| (problem.matches)(message)) {
-        ChildLogLineRetentionClass::Recurring
-    } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) || message.starts_with(SONGBIRD_START_PREFIX) {
+    if let Some(problem) = EVENT_PROBLEMS.iter().find(|problem| (problem.matches)(message)) {
+        ChildLogLineRetentionClass::Recurring(problem.summary)
+    } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) {
         ChildLogLineRetentionClass::Warning
     } else if prefixes.iter().any(|prefix| message.starts_with(prefix))
         || has_message(line, API_ADDRESS_PATTERN)
@@ -205,7 +197,7 @@ const STARTUP_PROBLEMS: [LoggedProblem; 5] = [
 /// The problems with single events, in order of severity. Their reasons must be advisory.
 const EVENT_PROBLEMS: [LoggedProblem; 5] = [
     LoggedProblem {
-        matches: is_undecodable,
+        matches: |message| message.starts_with(UNDECODABLE_PREFIX),
         reason: Reason::NimsforestUndecodableMessage,
         summary: "NimsForest has logged that it cannot decode a message, which it then receives without end",
     },
@@ -231,18 +223,18 @@ const EVENT_PROBLEMS: [LoggedProblem; 5] = [
     },
 ];
 
-/// Returns the most severe problem in `lines`, which must all precede the line that reports NimsForest as operational.
-pub fn find_startup_fault(lines: &[RetainedLogLine]) -> Option<Fault> {
-    find_problem(&STARTUP_PROBLEMS, lines)
+/// Returns the problems in `lines`, the most severe first. The lines must all precede the one that reports NimsForest as operational.
+pub fn find_startup_faults(lines: &[RetainedLogLine]) -> Vec<Fault> {
+    find_problems(&STARTUP_PROBLEMS, lines)
 }
 
-/// Returns the most severe advisory warning of a running NimsForest, given the log lines retained from its run.
-pub(super) fn find_warning(retained_lines: &[RetainedLogLine]) -> Option<Fault> {
-    find_problem(&EVENT_PROBLEMS, retained_lines)
+/// Returns the advisory warnings of a running NimsForest, given the log lines retained from its run.
+pub(super) fn find_warnings(retained_lines: &[RetainedLogLine]) -> Vec<Fault> {
+    find_problems(&EVENT_PROBLEMS, retained_lines)
 }
 
-fn find_problem(problems: &[LoggedProblem], lines: &[RetainedLogLine]) -> Option<Fault> {
-    problems.iter().find_map(|LoggedProblem { matches, reason, summary }| {
+fn find_problems(problems: &[LoggedProblem], lines: &[RetainedLogLine]) -> Vec<Fault> {
+    let found = problems.iter().filter_map(|LoggedProblem { matches, reason, summary }| {
         let line = lines.iter().find(|line| matches(message_of(&line.raw)))?;
         let message = format!("{summary}; {}", quote_message(line));
         let fault = Fault::new(*reason, message).with_public_message(*summary);
@@ -250,7 +242,8 @@ fn find_problem(problems: &[LoggedProblem], lines: &[RetainedLogLine]) -> Option
             return Some(fault.with_remedy(UNKNOWN_MODEL_REMEDY));
         }
         Some(fault)
-    })
+    });
+    found.collect()
 }
 
 #[cfg(test)]
@@ -264,7 +257,7 @@ mod tests {
     fn warning_in(lines: &[&str]) -> Option<Fault> {
         let lines = lines.iter().map(|&line| RetainedLogLine { raw: line.into(), redacted: line.into() });
         let lines: Vec<_> = lines.collect();
-        find_warning(&lines).or_else(|| find_startup_fault(&lines))
+        find_warnings(&lines).into_iter().chain(find_startup_faults(&lines)).next()
     }
 
     #[test]
@@ -311,10 +304,6 @@ mod tests {
             ),
             ("[WebhookServer] Server error: listen tcp 127.0.0.1:8081: in use", Reason::NimsforestPortTaken),
             ("[API] Server error: listen tcp 127.0.0.1:8080: in use", Reason::NimsforestPortTaken),
-            (
-                "[River] Failed to unmarshal data from subject river.a: EOF",
-                Reason::NimsforestUndecodableMessage,
-            ),
             ("[Humus] Failed to unmarshal compost: EOF", Reason::NimsforestUndecodableMessage),
         ] {
             let line = format!("2026/12/17 20:00:00 {message}");
@@ -356,13 +345,10 @@ mod tests {
 
     #[test]
     fn only_a_write_without_a_response_is_reported_as_lost() {
-        let nim = "[AfterSalesNim] Error handling payment.completed: failed to compost task";
         let decomposer = "[Decomposer] Error processing compost slot 7: failed to create entity task-a";
         for (context, error, is_lost) in [
-            (nim, "nats: timeout", true),
-            (nim, "nats: no response from stream", true),
             (decomposer, "nats: timeout", true),
-            ("[Nim:triage] Warning: failed to record to humus", "nats: timeout", true),
+            (decomposer, "nats: no response from stream", true),
             // A redelivered message finds its result already stored.
             (decomposer, "nats: wrong last sequence: 7: key exists", false),
             ("[GeneralNim] Processing data from: [Nim] Error handling x", "nats: timeout", false),
@@ -371,15 +357,20 @@ mod tests {
             let reason = warning_in(&[&line]).map(|fault| fault.reason);
 
             assert_eq!(reason == Some(Reason::NimsforestWriteLost), is_lost, "{line}");
-            assert_eq!(classify_line(&line) == ChildLogLineRetentionClass::Recurring, is_lost, "{line}");
+            assert_eq!(
+                matches!(classify_line(&line), ChildLogLineRetentionClass::Recurring(_)),
+                is_lost,
+                "{line}"
+            );
         }
     }
 
     #[test]
     fn warning_is_found_in_the_raw_line_and_quotes_the_redacted_one() {
         let raw = "[Forest] Warning: canary".to_owned();
-        let fault = find_startup_fault(&[RetainedLogLine { raw, redacted: "[***] Warning: ***".to_owned() }])
-            .unwrap();
+        let fault =
+            find_startup_faults(&[RetainedLogLine { raw, redacted: "[***] Warning: ***".to_owned() }])
+                .remove(0);
         assert!(fault.message.contains("Warning: ***") && !fault.message.contains("canary"), "{fault}");
     }
 

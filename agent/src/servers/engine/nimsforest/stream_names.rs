@@ -26,13 +26,3 @@ pub const INTERNAL_SUBJECTS: [&str; 12] = [
     "$JS.API.*.*.*.FOREST_WEBHOOKS",
     "$JS.API.*.*.*.FOREST_WEBHOOKS.>",
 ];
-
-/// The subjects of [`RIVER`].
-pub const RIVER_SUBJECTS: &str = "river.>";
-/// Prefix of the subjects in [`HELD`] of the messages that were moved out of [`RIVER`].
-pub const HELD_OLD_PREFIX: &str = "held.old.";
-/// Prefix of the subjects in [`HELD`] of the messages that a standby server diverted.
-pub const HELD_NEW_PREFIX: &str = "held.new.";
-/// The subject mapping with which standby and ingress servers divert their clients' messages to [`HELD`]. It covers every
-/// subject, so that it does not depend on `forest.yaml`: nats-server 2.12.8 cannot remove a mapping in a reload.
-pub const HELD_MAPPING: (&str, &str) = (RIVER_SUBJECTS, "held.new.river.>");

@@ -167,6 +167,18 @@ pub struct ConnzEntry {
     pub out_msgs: usize,
     /// The subjects to which the client subscribes. The list is empty unless the request has set `subs`.
     pub subscriptions_list: Vec<String>,
+    /// Its subscriptions with their counters. The list is empty unless the request has set `subs=detail`.
+    pub subscriptions_list_detail: Vec<SubscriptionDetail>,
+}
+
+/// One subscription of a client.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct SubscriptionDetail {
+    /// The subject, which may have wildcards.
+    pub subject: String,
+    /// Number of messages that the server has sent for it.
+    pub msgs: u64,
 }
 
 /// The `/accstatz` response: one server's traffic in each account.

@@ -1,6 +1,5 @@
 //! Log filter: redacts a child's log lines and selects those that stay relevant for the whole run.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use forest_basics::redact::Redactor;
@@ -19,8 +18,9 @@ pub enum ChildLogLineRetentionClass {
     Significant,
     /// The log line is retained like a significant one, unless there are many.
     Warning,
-    /// The log line reports a problem that may end by itself. The latest such line is retained for a limited time.
-    Recurring,
+    /// The log line reports a problem that may end by itself. The latest line about each named problem is retained for
+    /// a limited time.
+    Recurring(&'static str),
     /// The log line is kept only while it is among the last lines.
     Ordinary,
 }
@@ -37,8 +37,6 @@ pub struct ChildLogFilter {
     pub level: fn(&str) -> Level,
     /// Returns the kind of a routine line, or `None` for any other. Only a sample of each kind is forwarded.
     pub routine_kind: fn(&str) -> Option<&'static str>,
-    /// Updates [`RetainedRunLog::work`] with a line that is not redacted. It must keep that map small.
-    pub track_work: fn(&str, &mut RetainedRunLog),
 }
 
 impl Default for ChildLogFilter {
@@ -48,7 +46,6 @@ impl Default for ChildLogFilter {
             classify: |_| ChildLogLineRetentionClass::Ordinary,
             level: |_| Level::INFO,
             routine_kind: |_| None,
-            track_work: |_, _| {},
         }
     }
 }
@@ -69,18 +66,6 @@ impl fmt::Debug for RetainedLogLine {
     }
 }
 
-/// The work of one component of a process, as far as the log shows it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoggedWork {
-    /// Number of jobs that have begun and not ended.
-    pub unfinished: u64,
-    /// Number of jobs that have ended, with or without success.
-    pub finished: u64,
-}
-
-/// The work of a process, by the name of the component that does it.
-pub type WorkByComponent = BTreeMap<String, LoggedWork>;
-
 /// The significant log lines of one process. Only its exit discards them. No log line does, because a process may log
 /// whatever its clients send.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,9 +74,6 @@ pub struct RetainedRunLog {
     pub lines: Vec<RetainedLogLine>,
     /// Whether the log has been followed since before the process started.
     pub covers_start: bool,
-    /// The work that all lines of the process add up to. See [`ChildLogFilter::track_work`].
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub work: WorkByComponent,
 }
 
 impl RetainedRunLog {
@@ -100,7 +82,7 @@ impl RetainedRunLog {
         match class {
             ChildLogLineRetentionClass::Significant => self.lines.len() < MAX_RETAINED_LINES,
             ChildLogLineRetentionClass::Warning => self.lines.len() < MAX_LINES_WITH_WARNINGS,
-            ChildLogLineRetentionClass::Recurring | ChildLogLineRetentionClass::Ordinary => false,
+            ChildLogLineRetentionClass::Recurring(_) | ChildLogLineRetentionClass::Ordinary => false,
         }
     }
 }

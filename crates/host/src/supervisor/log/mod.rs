@@ -20,9 +20,7 @@ use tokio::sync::{oneshot, watch};
 use tracing::Level;
 
 pub(super) use self::file::open_or_create;
-pub use self::filter::{
-    ChildLogFilter, ChildLogLineRetentionClass, LoggedWork, RetainedLogLine, RetainedRunLog, WorkByComponent,
-};
+pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
 pub(super) use self::thread::LogThread;
 
 use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};
@@ -39,8 +37,6 @@ pub(super) struct ChildProcessLogSummary {
     pub(super) tail: Vec<String>,
     /// Significant log lines of the child process's current run.
     pub(super) run_log: RetainedRunLog,
-    /// The work of the previous run at its exit.
-    pub(super) exit_work: WorkByComponent,
     /// Whether the child process's output exceeds the flood threshold.
     pub(super) is_flooding: bool,
 }

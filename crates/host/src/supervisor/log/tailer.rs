@@ -1,7 +1,7 @@
 //! Tails one log file. The log thread calls [`LogTailer::poll`] at each poll. All blocking work on a log happens here,
 //! and memory use is bounded however much the child writes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -52,8 +52,8 @@ struct LogLineDestinations {
     sink: LineSink,
     filter: ChildLogFilter,
     run_log: RetainedRunLog,
-    /// The latest recurring line of the current run, and the time at which it was read.
-    recurring_line: Option<(RetainedLogLine, Instant)>,
+    /// The latest line about each recurring problem of the current run, and the time at which it was read.
+    recurring_lines: BTreeMap<&'static str, (RetainedLogLine, Instant)>,
     tail: VecDeque<String>,
     tail_lines: usize,
     tail_chars: usize,
@@ -66,12 +66,13 @@ impl LogLineDestinations {
         let redacted = redacted.as_ref().map_or(line, String::as_bytes);
         let retained = RetainedLogLine { raw: self.shorten(line), redacted: self.shorten(redacted) };
         self.push_to_tail(retained.redacted.clone());
-        (self.filter.track_work)(&retained.raw, &mut self.run_log);
 
         let routine_kind = (self.filter.routine_kind)(&retained.raw);
         let is_news = routine_kind.is_none_or(|kind| self.routine_lines.admits(kind, Instant::now()));
         match (self.filter.classify)(&retained.raw) {
-            ChildLogLineRetentionClass::Recurring => self.recurring_line = Some((retained, Instant::now())),
+            ChildLogLineRetentionClass::Recurring(problem) => {
+                self.recurring_lines.insert(problem, (retained, Instant::now()));
+            }
             class if self.run_log.accepts(class) => self.run_log.lines.push(retained),
             _ => {}
         }
@@ -127,7 +128,7 @@ impl LogTailer {
             sink,
             filter,
             run_log: RetainedRunLog::default(),
-            recurring_line: None,
+            recurring_lines: BTreeMap::new(),
             tail: VecDeque::new(),
             tail_lines: limits.tail_lines,
             tail_chars: limits.tail_chars,
@@ -185,7 +186,7 @@ impl LogTailer {
 
     /// Returns whether everything has been read and no published state is waiting to expire.
     pub(super) fn is_settled(&self) -> bool {
-        self.outputs.recurring_line.is_none()
+        self.outputs.recurring_lines.is_empty()
             && !self.state.borrow().is_flooding
             && self.file.len().is_ok_and(|len| len == self.file.offset)
     }
@@ -196,10 +197,8 @@ impl LogTailer {
         let polled = self.poll();
         self.splitter.finish(|line| self.outputs.forward(line));
 
-        let next_run = RetainedRunLog { covers_start: true, ..RetainedRunLog::default() };
-        let ended_run = std::mem::replace(&mut self.outputs.run_log, next_run);
-        self.state.send_modify(|state| state.exit_work = ended_run.work);
-        self.outputs.recurring_line = None;
+        self.outputs.run_log = RetainedRunLog { covers_start: true, ..RetainedRunLog::default() };
+        self.outputs.recurring_lines.clear();
         self.outputs.changed = true;
         self.publish(0)?;
         // Otherwise the next agent could attribute the discarded lines to the next process.
@@ -310,15 +309,15 @@ impl LogTailer {
         let flood = self.flood_detector.record(new_bytes, now);
 
         let hold_time = self.limits.flood_hold_time;
-        let expired =
-            self.outputs.recurring_line.take_if(|(_, read_at)| now.duration_since(*read_at) >= hold_time);
-        let changed = std::mem::take(&mut self.outputs.changed) || expired.is_some();
+        let count = self.outputs.recurring_lines.len();
+        self.outputs.recurring_lines.retain(|_, (_, read_at)| now.duration_since(*read_at) < hold_time);
+        let changed = std::mem::take(&mut self.outputs.changed) || self.outputs.recurring_lines.len() < count;
 
         self.state.send_if_modified(|state| {
             if changed {
                 state.tail = self.outputs.tail.iter().cloned().collect();
                 state.run_log.clone_from(&self.outputs.run_log);
-                let recurring = self.outputs.recurring_line.as_ref();
+                let recurring = self.outputs.recurring_lines.values();
                 state.run_log.lines.extend(recurring.map(|(line, _)| line.clone()));
             }
             let was_flooding = std::mem::replace(&mut state.is_flooding, flood);

@@ -70,7 +70,7 @@ fn classify(line: &str) -> ChildLogLineRetentionClass {
     match line {
         "run start" | "run ready" => ChildLogLineRetentionClass::Significant,
         "run warning" => ChildLogLineRetentionClass::Warning,
-        "run recurring" => ChildLogLineRetentionClass::Recurring,
+        "run recurring" => ChildLogLineRetentionClass::Recurring("problem"),
         _ => ChildLogLineRetentionClass::Ordinary,
     }
 }

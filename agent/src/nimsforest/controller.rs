@@ -5,30 +5,36 @@
 //! Lease renewal and port discovery run beside the controller's loop, so a slow action delays neither. They share its
 //! task, so that a node whose controller has panicked lets its lease run out. The [`fence`] then stops NimsForest.
 
-use std::collections::BTreeSet;
+mod actions;
+mod members;
+mod meta_group;
+mod promote_request;
+mod role;
+mod waits;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_core::streams::StreamInventory;
-use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::{NatsResult, NatsServerRequestError};
-use forest_jetstream::leadership::{GroupName, LeaderMover};
-use forest_jetstream::monitor::MonitoringClient;
-use forest_jetstream::mover::{
-    MoveStatus, ReplicaCountGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions,
-};
-use forest_jetstream::system::{self, MetaGroup};
+use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::leadership::LeaderMover;
+use forest_jetstream::mover::ReplicaMover;
+use forest_jetstream::system::MetaGroup;
 use forest_shared_file::{Clock, SystemClock};
 use futures::future::OptionFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
+use self::members::ForestMembers;
+use self::meta_group::MetaGroupClient;
+use self::promote_request::PromoteRequests;
+use self::role::{StatusPublisher, role_for_action, running_process};
+use self::waits::Waits;
 use super::down_nodes::{DownNodeDetector, OVERDUE_LEASE_AGE};
-use super::fence::{KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid, stop_nimsforest};
+use super::fence::{KILL_DELAY, nimsforest_pid, stop_nimsforest};
 use super::leader_announcement::run_leader_announcement;
-use super::lease::keeper::{LeaderLeaseKeeper, LeaseReleaseCause};
-use super::lease::stream::{LeaderLeaseStreamClient, LeaseReleaseNotices, StoredPromoteRequest};
+use super::lease::keeper::LeaderLeaseKeeper;
+use super::lease::stream::{LeaderLeaseStreamClient, LeaseReleaseNotices};
 use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
 use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
@@ -36,18 +42,14 @@ use super::plan::{
     NimsforestStopReason, RaftGroupId, RunningEngineKind, depends_on_replicas, describe_kept_leaderships,
     next_failover_action, scale_up_before_start,
 };
-use super::planned_stop::{self, NextStart};
 use super::port_discovery::run_port_discovery;
-use super::queue::exits::exit_report;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
-use super::streams::{self, DECOMPOSER, HUMUS, NimsforestStreamAndConsumerState};
+use super::streams::{self, NimsforestStreamAndConsumerState};
 use super::watchdog::{run_watchdog, wait_for};
-use crate::config::AgentSettings;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::nimsforest::stream_status::StreamStatus;
 use crate::node::nimsforest::role::{DesiredNimsforestRole, NimsforestFailoverStatus};
 use crate::node::{DesiredRunSender, ObservedNodeState, ProbedClusterState};
 
@@ -59,94 +61,35 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of one failover action. A slower one continues in the next iteration, with a new decision.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of a round of the mover, which first reads all servers.
-const MOVE_ROUND_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time for which a scale-up may delay a start. It continues while NimsForest runs.
-const SCALE_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for which a replica that lacks the newest messages may delay a start. It may never get them otherwise.
-const COPY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Maximum wait for meta leadership to move off a server that is about to stop.
-const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum wait for the witness of a leaving node to be replaced, which normally takes three seconds.
-const WITNESS_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Age at which an operator's request to move NimsForest to another node expires. A waiting command repeats its
-/// request, so an older one was left by a killed command.
-const PROMOTE_REQUEST_TTL: Duration = Duration::from_secs(20);
 
 struct NimsforestFailoverController {
     supervisor_tx: DesiredRunSender,
-    role_tx: watch::Sender<NimsforestFailoverStatus>,
+    status: StatusPublisher,
     keeper: Arc<LeaderLeaseKeeper>,
     shutdown: ShutdownHandover,
     stop_preparation: NimsforestStopPreparation,
     cached_client: CachedNatsClient,
-    cached_system_client: CachedNatsClient,
+    meta_group: MetaGroupClient,
     release_notices: LeaseReleaseNotices,
     down_nodes: DownNodeDetector,
-    /// Sequence number of the last request to move NimsForest to another node, and the time at which it was first seen.
-    last_promote_request: Option<(u64, Duration)>,
+    promote_requests: PromoteRequests,
     /// Nodes that must become meta leader once, so that they snapshot the meta group's state. See
     /// [`LeaderLease::requested_meta_leader`].
     pending_leaders: PendingMetaLeaderTransfers,
     leaders: LeaderMover,
-    monitor: Option<MonitoringClient>,
-    /// Time since which a planned stop of NimsForest has been waiting for meta leadership to move away.
-    leader_transfer_since: Option<Duration>,
-    /// Time since which the start of NimsForest has been waiting for the witness of a leaving node.
-    witness_awaited_since: Option<Duration>,
+    waits: Waits,
     context: NodeContext,
     gatherer: StreamInventoryGatherer,
     /// The mover, while there are replicas to move.
     mover: Option<ReplicaMover>,
-    /// Time at which the present start of NimsForest first waited for replicas to move.
-    move_awaited_since: Option<Duration>,
     /// See [`FailoverInputs::replicas`].
     replicas: Option<StreamInventory>,
-    /// Time at which the present start of NimsForest first waited for a replica to get the newest messages.
-    copy_awaited_since: Option<Duration>,
     /// See [`FailoverInputs::has_scale_up_failed`].
     has_scale_up_failed: bool,
     /// Whether this node has been promoted, and another one still holds the lease.
     awaits_handover: bool,
     last_action: Option<NimsforestFailoverAction>,
     events: mpsc::UnboundedSender<String>,
-}
-
-/// The forest's membership, as seen in one iteration of the NimsForest failover controller.
-struct ForestMembers {
-    /// All nodes of the forest except one that is leaving.
-    remaining: BTreeSet<String>,
-    /// The node that is leaving the forest, while it may still hold data that must be moved.
-    leaving_node: Option<String>,
-    /// Whether NimsForest failover from this node is disabled, because it is one of fewer than three remaining nodes.
-    failover_disabled: bool,
-    /// Whether the founder runs NimsForest as long as no leader lease exists.
-    founder_runs_by_default: bool,
-}
-
-impl ForestMembers {
-    fn new(
-        settings: &AgentSettings,
-        mut remaining: BTreeSet<String>,
-        record: Option<&SharedClusterRecord>,
-    ) -> Self {
-        let has_founder =
-            record.is_none_or(|record| remaining.is_empty() || remaining.contains(&record.founder));
-        let leaving = record.and_then(|record| record.leaving.as_ref());
-        if let Some(leaving) = leaving {
-            remaining.remove(&leaving.node);
-        }
-        let too_few_nodes = remaining.len() < MIN_NODES_FOR_FAILOVER;
-        Self {
-            leaving_node: leaving
-                .filter(|it| it.stage == NodeLeaveStage::Moving)
-                .map(|leaving| leaving.node.clone()),
-            failover_disabled: too_few_nodes && remaining.contains(settings.node.as_str()),
-            founder_runs_by_default: too_few_nodes && leaving.is_none() && has_founder,
-            remaining,
-        }
-    }
 }
 
 /// Runs the failover controller, lease renewal and port discovery for the lifetime of the agent.
@@ -169,27 +112,23 @@ pub async fn run_failover_controller(
 
     let mut controller = NimsforestFailoverController {
         supervisor_tx,
-        role_tx,
+        status: StatusPublisher(role_tx),
         keeper: Arc::clone(&keeper),
         shutdown: shutdown.clone(),
         context: restarts.context.clone(),
         gatherer: restarts.streams.clone(),
         mover: None,
-        move_awaited_since: None,
         replicas: None,
-        copy_awaited_since: None,
         has_scale_up_failed: false,
         stop_preparation: NimsforestStopPreparation::new(restarts),
         cached_client: CachedNatsClient::default(),
-        cached_system_client: CachedNatsClient::default(),
+        meta_group: MetaGroupClient::new(Arc::clone(&settings)),
         release_notices: LeaseReleaseNotices::default(),
         down_nodes: DownNodeDetector::default(),
-        last_promote_request: None,
+        promote_requests: PromoteRequests::default(),
         pending_leaders: PendingMetaLeaderTransfers::default(),
         leaders: LeaderMover::default(),
-        monitor: MonitoringClient::new(CONNECT_TIMEOUT).ok(),
-        leader_transfer_since: None,
-        witness_awaited_since: None,
+        waits: Waits::new(),
         awaits_handover: false,
         last_action: None,
         events,
@@ -228,55 +167,12 @@ pub async fn run_failover_controller(
             if observed.borrow().engine.pid() != pid {
                 // The next server has another client port.
                 controller.mover = None;
-                controller.move_awaited_since = None;
+                controller.waits.scale_up.end();
             }
         }
     };
 
     tokio::join!(renewal, port_discovery, announcement, watchdog, handover, control_loop);
-}
-
-/// Returns the role that this node should have during `action`. `pid` is that of the running `process`.
-fn role_for_action(
-    action: &NimsforestFailoverAction,
-    process: RunningEngineKind,
-    lease_state: &LeaderLeaseState,
-    previous_role: DesiredNimsforestRole,
-    pid: u32,
-) -> DesiredNimsforestRole {
-    let holds_lease = *lease_state == LeaderLeaseState::Held;
-    match (action, process) {
-        (NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange), _) => {
-            DesiredNimsforestRole::Preparing
-        }
-        (NimsforestFailoverAction::Stop(_) | NimsforestFailoverAction::ReleaseLease(_), _) => {
-            DesiredNimsforestRole::Standby
-        }
-        (NimsforestFailoverAction::Start, _) => DesiredNimsforestRole::Active(pid),
-        (_, RunningEngineKind::Nimsforest) if holds_lease => DesiredNimsforestRole::Active(pid),
-        // Keep the role while one process replaces the other.
-        (_, RunningEngineKind::Nothing) if holds_lease => previous_role,
-        (
-            NimsforestFailoverAction::AcquireLease
-            | NimsforestFailoverAction::Wait(_)
-            | NimsforestFailoverAction::FinishShutdown,
-            RunningEngineKind::Nimsforest,
-        ) => previous_role,
-        (_, RunningEngineKind::Standby) if holds_lease => DesiredNimsforestRole::Preparing,
-        _ => DesiredNimsforestRole::Standby,
-    }
-}
-
-fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
-    match nimsforest_pid(observed) {
-        Some(_) => RunningEngineKind::Nimsforest,
-        None if observed.engine.runs_generated_config(settings)
-            && observed.cluster.view.responding_pid == observed.engine.pid() =>
-        {
-            RunningEngineKind::Standby
-        }
-        None => RunningEngineKind::Nothing,
-    }
 }
 
 /// After a panic, the agent runs without its controller until it reloads.
@@ -286,10 +182,10 @@ impl Drop for NimsforestFailoverController {
         self.shutdown.finish();
 
         // A start that is still being prepared could take place after the lease has run out.
-        let role = self.role_tx.borrow().role;
+        let role = self.status.role();
         let is_running = nimsforest_pid(&self.context.observed.borrow()).is_some();
         if role != DesiredNimsforestRole::Founder && !is_running {
-            self.publish_role(DesiredNimsforestRole::Standby);
+            self.status.publish_role(DesiredNimsforestRole::Standby);
         }
     }
 }
@@ -326,7 +222,7 @@ impl NimsforestFailoverController {
         let is_preparing = match &self.last_action {
             Some(NimsforestFailoverAction::Wait(FailoverWaitReason::Suspended)) => false,
             Some(NimsforestFailoverAction::Wait(FailoverWaitReason::StandbyStarting)) => true,
-            _ => self.role_tx.borrow().role == DesiredNimsforestRole::Preparing,
+            _ => self.status.role() == DesiredNimsforestRole::Preparing,
         };
         if is_preparing || self.shutdown.is_requested() {
             return FAST_POLL_INTERVAL;
@@ -351,7 +247,7 @@ impl NimsforestFailoverController {
         let tracker = self.keeper.tracker();
         let lease_exists = tracker.held().is_some() || tracker.last_lease().is_some();
         if nodes.remaining.len() < 2 && nodes.founder_runs_by_default && !lease_exists {
-            return self.publish_role(DesiredNimsforestRole::Founder);
+            return self.status.publish_role(DesiredNimsforestRole::Founder);
         }
 
         let Some(record) = record else { return };
@@ -373,7 +269,7 @@ impl NimsforestFailoverController {
         self.keeper.read(&lease_stream).await;
         let tracker = self.keeper.tracker();
         self.down_nodes.note_release(&local_node, &tracker);
-        self.publish_lease_holder(&tracker);
+        self.status.publish_lease_holder(&tracker);
 
         let nimsforest_running = nimsforest_pid(observed).is_some();
         let lease_state = tracker.state(SystemClock.boottime(), nimsforest_running);
@@ -381,7 +277,7 @@ impl NimsforestFailoverController {
             && tracker.last_lease().is_none()
             && tracker.state(SystemClock.boottime(), false) == LeaderLeaseState::Available
         {
-            return self.publish_role(DesiredNimsforestRole::Founder);
+            return self.status.publish_role(DesiredNimsforestRole::Founder);
         }
 
         let holds_lease = lease_state == LeaderLeaseState::Held;
@@ -405,7 +301,7 @@ impl NimsforestFailoverController {
         let promote_target = if no_lease_yet {
             Some(record.founder.clone())
         } else {
-            self.active_promote_request(&lease_stream, holds_lease).await
+            self.promote_requests.active_target(&lease_stream, holds_lease).await
         };
         if promote_target.as_deref() == Some(&local_node)
             && holds_lease
@@ -419,9 +315,10 @@ impl NimsforestFailoverController {
         // Only the active node reports under-replicated streams, also before it has acquired the first lease.
         let is_active = holds_lease || nimsforest_running;
         if !is_active || observed.share.suspends_nimsforest() {
-            self.publish_under_replicated(&nodes.remaining, &NimsforestStreamAndConsumerState::default());
+            self.status
+                .publish_under_replicated(&nodes.remaining, &NimsforestStreamAndConsumerState::default());
         } else if let Some(contents) = &contents {
-            self.publish_under_replicated(&nodes.remaining, contents);
+            self.status.publish_under_replicated(&nodes.remaining, contents);
         }
 
         // Refresh the observed state and the lease, because the requests above may have been slow.
@@ -439,21 +336,7 @@ impl NimsforestFailoverController {
             self.mover = None;
         }
 
-        let result = match &action {
-            NimsforestFailoverAction::MoveReplicas(goals) => {
-                timeout(MOVE_ROUND_TIMEOUT, self.move_replicas(goals)).await
-            }
-            NimsforestFailoverAction::AcquireLease => {
-                timeout(ACTION_TIMEOUT, self.acquire_lease(&lease_stream, &tracker, &nodes)).await
-            }
-            NimsforestFailoverAction::ReleaseLease(successor) => {
-                timeout(ACTION_TIMEOUT, self.release_lease(&lease_stream, successor)).await
-            }
-            _ => timeout(ACTION_TIMEOUT, self.apply_action(observed, &nats, &action)).await,
-        };
-        if let Ok(Err(err)) = result {
-            tracing::info!(?action, %err, "failover action failed; retrying");
-        }
+        self.perform(&action, observed, &nats, &tracker, &nodes).await;
     }
 
     /// Asks the servers about their own replicas, if this standby server may have to choose a leader among them.
@@ -472,41 +355,8 @@ impl NimsforestFailoverController {
             self.replicas =
                 Some(self.gatherer.gather_replicas(&streams::HOLDER_MANAGED_STREAMS, &down_nodes).await);
         } else {
-            self.copy_awaited_since = None;
+            self.waits.copy.end();
         }
-    }
-
-    /// Tries to acquire the lease that `tracker` shows as available. If it has run out on another node, this one reports the
-    /// exit, because that node may be down, cut off or revoked.
-    async fn acquire_lease(
-        &self,
-        lease_stream: &LeaderLeaseStreamClient,
-        tracker: &LeaderLeaseTracker,
-        nodes: &ForestMembers,
-    ) -> NatsResult<()> {
-        self.keeper.acquire(lease_stream, tracker, nodes.failover_disabled).await?;
-
-        let Some(previous) = tracker.last_lease().map(|stored| &stored.lease) else { return Ok(()) };
-        let has_run_out =
-            !previous.holder.is_empty() && previous.holder != self.context.settings.node.as_str();
-        if has_run_out && self.keeper.tracker().held().is_some() {
-            let exit = exit_report(
-                &previous.holder,
-                "its node stopped responding",
-                Some(previous.unfinished_events),
-            );
-            self.context.observed.borrow().nimsforest.queue.record_exit(exit);
-        }
-        Ok(())
-    }
-
-    async fn release_lease(&self, lease_stream: &LeaderLeaseStreamClient, successor: &str) -> NatsResult<()> {
-        let cause = if self.shutdown.is_requested() {
-            LeaseReleaseCause::Shutdown
-        } else {
-            LeaseReleaseCause::Switchover
-        };
-        self.keeper.release(lease_stream, successor, cause).await
     }
 
     /// Names in the lease the node that should become meta leader next. None is named while a start is being prepared,
@@ -520,29 +370,6 @@ impl NimsforestFailoverController {
         self.keeper.set_requested_meta_leader(requested.unwrap_or_default());
     }
 
-    /// Returns the node named in an unexpired request to move NimsForest to another node. The lease holder withdraws an
-    /// expired request.
-    async fn active_promote_request(
-        &mut self,
-        lease_stream: &LeaderLeaseStreamClient,
-        holds_lease: bool,
-    ) -> Option<String> {
-        let StoredPromoteRequest { node, sequence } =
-            lease_stream.read_promote_request().await.ok().flatten()?;
-        let now = SystemClock.boottime();
-        self.last_promote_request.take_if(|(known_sequence, _)| *known_sequence != sequence);
-        let (_, since) = *self.last_promote_request.get_or_insert((sequence, now));
-        if now.saturating_sub(since) < PROMOTE_REQUEST_TTL {
-            return Some(node);
-        }
-        if holds_lease {
-            tracing::info!(node, "withdrawing an expired request to move NimsForest");
-            // A failed request is retried in the next iteration.
-            let _ = lease_stream.publish_promote_request("").await;
-        }
-        None
-    }
-
     /// Refreshes the meta group in `observed` if the next failover decision depends on it. The observed value may be a
     /// poll interval old, and older while the probes wait for a node that is down.
     async fn refresh_meta_group(
@@ -553,7 +380,7 @@ impl NimsforestFailoverController {
     ) {
         let is_standby = running_process(&self.context.settings, observed) == RunningEngineKind::Standby;
         let meta_group = if is_standby && (tracker.held().is_some() || !self.down_nodes.names().is_empty()) {
-            self.fetch_meta_group(observed).await
+            self.meta_group.fetch_group(observed).await
         } else {
             self.fetch_meta_leader(observed, tracker, has_promote_request).await
         };
@@ -561,16 +388,6 @@ impl NimsforestFailoverController {
             observed.cluster.view =
                 Arc::new(ProbedClusterState { meta_group, ..(*observed.cluster.view).clone() });
         }
-    }
-
-    /// Fetches the meta group from its leader, through the standby server.
-    async fn fetch_meta_group(&mut self, observed: &ObservedNodeState) -> Option<MetaGroup> {
-        let user = observed.share.node_key()?;
-        let address = self.context.settings.listen.client;
-        let sys =
-            self.cached_system_client.get_or_connect(address, Some(user), CONNECT_TIMEOUT).await.ok()?;
-        let group = system::fetch_meta_group(&sys, CONNECT_TIMEOUT).await.ok()??;
-        Some(group.resolve_names(&observed.share.known_server_names()))
     }
 
     /// Returns the observed meta group with the leader that the local server reports now, if the leader matters.
@@ -588,12 +405,7 @@ impl NimsforestFailoverController {
             return None;
         }
 
-        let meta =
-            self.monitor.as_ref()?.jsz(self.context.settings.listen.monitor).await.ok()?.meta_cluster?;
-        if meta.leader.is_empty() {
-            return None;
-        }
-        Some(MetaGroup { leader: meta.leader, ..group.clone() })
+        self.meta_group.fetch_leader(group).await
     }
 
     /// Decides the next failover action and signals to the reconciler whether to run NimsForest or the standby server. Also
@@ -621,14 +433,11 @@ impl NimsforestFailoverController {
             // It is not known yet whether a lease exists.
             self.last_action = None;
             if process != RunningEngineKind::Nimsforest {
-                self.publish_role(DesiredNimsforestRole::Standby);
+                self.status.publish_role(DesiredNimsforestRole::Standby);
             }
             return;
         }
 
-        let awaits_scale_up = self
-            .move_awaited_since
-            .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < SCALE_UP_TIMEOUT);
         let inputs = FailoverInputs {
             local_node: self.context.settings.node.as_str(),
             nodes: &nodes.remaining,
@@ -642,14 +451,10 @@ impl NimsforestFailoverController {
             down_nodes: &self.down_nodes.names(),
             contents,
             replicas: self.replicas.as_ref(),
-            awaits_copies: self
-                .copy_awaited_since
-                .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < COPY_TIMEOUT),
+            awaits_copies: self.waits.copy.has_time(),
             failed_starts: observed.nimsforest.runs.failures,
-            awaits_leader_transfer: self
-                .leader_transfer_since
-                .is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEADER_TRANSFER_TIMEOUT),
-            awaits_scale_up,
+            awaits_leader_transfer: self.waits.leader_transfer.has_time(),
+            awaits_scale_up: self.waits.scale_up.has_time(),
             has_scale_up_failed: self.has_scale_up_failed,
             is_suspended: observed.share.suspends_nimsforest(),
             is_shutting_down: self.shutdown.is_requested(),
@@ -665,38 +470,27 @@ impl NimsforestFailoverController {
                     self.report_kept_leaderships(&inputs);
                 }
             }
-            NimsforestFailoverAction::Wait(FailoverWaitReason::ReplicaCopy(_)) => {
-                self.copy_awaited_since.get_or_insert(SystemClock.boottime());
-            }
             _ => {}
         }
-        self.leader_transfer_since = match action {
-            NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer) => {
-                self.leader_transfer_since.or(Some(SystemClock.boottime()))
-            }
-            NimsforestFailoverAction::Stop(_) => self.leader_transfer_since,
-            // Keep the timer if the streams could not be read, because the decision is then inconclusive.
-            _ if contents.is_none() => self.leader_transfer_since,
-            _ => None,
-        };
+        self.waits.record(&action, contents.is_some());
 
         // Never remove replicas based on a registry that a previous run of the agent cached.
         let is_stale = action == NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
             && !observed.share.is_fresh(&self.context.settings);
         let action = if is_stale { NimsforestFailoverAction::Idle } else { action };
 
-        let previous_role = self.role_tx.borrow().role;
+        let previous_role = self.status.role();
         let pid = observed.engine.pid().unwrap_or_default();
         if contents.is_some() && action == NimsforestFailoverAction::Idle {
             self.stop_preparation.reset();
         }
         let action = self.defer_unprepared_stop(action, nodes, pid);
-        let action = self.defer_start_for_witness(action, observed.share.cluster_record());
+        let action = self.waits.defer_start_for_witness(action, observed.share.cluster_record());
 
         let role = role_for_action(&action, process, &lease_state, previous_role, pid);
         let is_operational = observed.nimsforest.runs.startup().is_some_and(|startup| startup.operational);
         self.keeper.set_starting(matches!(role, DesiredNimsforestRole::Active(_)) && !is_operational);
-        self.publish_role(role);
+        self.status.publish_role(role);
 
         if self.last_action.as_ref() != Some(&action) {
             tracing::info!(?action, ?role, "next NimsForest failover action");
@@ -738,130 +532,5 @@ impl NimsforestFailoverController {
             return NimsforestFailoverAction::Wait(FailoverWaitReason::MemoryStateMove);
         }
         action
-    }
-
-    /// Turns a start into a wait while a leaving node still hosts a witness. The start moves memory streams, which could
-    /// put replicas on that witness, and its peer-remove would then delete consumers.
-    fn defer_start_for_witness(
-        &mut self,
-        action: NimsforestFailoverAction,
-        record: Option<&SharedClusterRecord>,
-    ) -> NimsforestFailoverAction {
-        let witness = record.and_then(|record| record.witness.as_ref());
-        let is_witness_leaving = record.and_then(|record| record.leaving.as_ref()).is_some_and(|leaving| {
-            leaving.stage == NodeLeaveStage::Moving
-                && (leaving.witness.is_some() || witness.is_some_and(|witness| witness.node == leaving.node))
-        });
-        let now = SystemClock.boottime();
-        if !is_witness_leaving {
-            self.witness_awaited_since = None;
-        } else if action == NimsforestFailoverAction::Start
-            && now.saturating_sub(*self.witness_awaited_since.get_or_insert(now)) < WITNESS_MOVE_TIMEOUT
-        {
-            return NimsforestFailoverAction::Wait(FailoverWaitReason::WitnessRemoval);
-        }
-        action
-    }
-
-    fn publish_lease_holder(&self, tracker: &LeaderLeaseTracker) {
-        let holder = tracker.last_lease().map(|stored| &stored.lease.holder);
-        if let Some(holder) = holder.filter(|holder| !holder.is_empty()) {
-            self.role_tx.send_if_modified(|published| {
-                published.lease_holder.replace(holder.clone()).as_ref() != Some(holder)
-            });
-        }
-    }
-
-    fn publish_role(&self, role: DesiredNimsforestRole) {
-        self.role_tx.send_if_modified(|published| std::mem::replace(&mut published.role, role) != role);
-    }
-
-    /// Publishes the streams that have a single replica although the forest has three or more nodes.
-    fn publish_under_replicated(
-        &self,
-        nodes: &BTreeSet<String>,
-        contents: &NimsforestStreamAndConsumerState,
-    ) {
-        let is_single = |stream: &&StreamStatus| nodes.len() >= MIN_NODES_FOR_FAILOVER && stream.replicas < 2;
-        let under_replicated = contents.streams.iter().filter(is_single);
-        let under_replicated: Vec<_> = under_replicated
-            .map(|stream| (stream.name.clone(), stream.leader.clone().unwrap_or_default()))
-            .collect();
-        self.role_tx.send_if_modified(|published| {
-            let changed = published.under_replicated != under_replicated;
-            published.under_replicated = under_replicated;
-            changed
-        });
-    }
-
-    /// Performs one round of the mover. A move that has failed starts again in the next one.
-    async fn move_replicas(&mut self, goals: &ReplicaGoals) -> NatsResult<()> {
-        self.move_awaited_since.get_or_insert(SystemClock.boottime());
-        let mover = self.gatherer.ensure_mover(&mut self.mover, ReplicaMoverOptions::default()).await?;
-        let inventory = self.gatherer.gather_with_witness().await;
-
-        for (name, goal) in goals {
-            let group = inventory.stream(name).map(|stream| &stream.replication);
-            // Record this before the request, which may take effect even if it times out.
-            if goal.count == ReplicaCountGoal::Exactly(MIN_NODES_FOR_FAILOVER)
-                && let Some(node) =
-                    group.filter(|group| group.configured.count == 1).and_then(|group| group.leader.clone())
-            {
-                self.pending_leaders.add(node);
-            }
-        }
-
-        for (name, status) in mover.advance(&inventory, goals).await {
-            if let MoveStatus::Failed(cause) = status {
-                self.mover = None;
-                return Err(NatsServerRequestError::new(format!("the move of {name}"), cause));
-            }
-        }
-        Ok(())
-    }
-
-    fn stop_when_idle(&self, observed: &ObservedNodeState, kill_delay: Duration, next_start: NextStart) {
-        if let Some(pid) = nimsforest_pid(observed) {
-            planned_stop::stop_when_idle(&self.supervisor_tx, &self.context, pid, kill_delay, next_start);
-        }
-    }
-
-    async fn apply_action(
-        &mut self,
-        observed: &ObservedNodeState,
-        nats: &NatsClient,
-        action: &NimsforestFailoverAction,
-    ) -> NatsResult<()> {
-        match action {
-            NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover(successor)) => {
-                let next_start = NextStart::Switchover(successor.clone());
-                self.stop_when_idle(observed, KILL_DELAY, next_start);
-                Ok(())
-            }
-            NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange) => {
-                // No other node is waiting for the lease, so the server gets more time to flush its state.
-                self.stop_when_idle(observed, STORE_CLOSE_TIMEOUT, NextStart::InPlace);
-                Ok(())
-            }
-            NimsforestFailoverAction::CreateStreams(replicas) => {
-                streams::create_streams(nats, *replicas).await
-            }
-            NimsforestFailoverAction::DeleteOldConsumers => streams::delete_observers(nats).await.map(drop),
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, target) => {
-                self.leaders.transfer(nats, GroupName::consumer(HUMUS, DECOMPOSER), target).await.map(drop)
-            }
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(stream), target) => {
-                self.leaders.transfer(nats, GroupName::stream(stream), target).await.map(drop)
-            }
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, target) => {
-                let Some(key) = observed.share.node_key() else {
-                    return Ok(());
-                };
-                let addr = self.context.settings.listen.client;
-                let sys = self.cached_system_client.get_or_connect(addr, Some(key), CONNECT_TIMEOUT).await?;
-                sys.transfer_meta_leadership(target).await
-            }
-            _ => Ok(()),
-        }
     }
 }

@@ -3,9 +3,12 @@
 //! ```text
 //!   seen in 6 rounds ──► pending ──accepted──► firing ──absent for 6 rounds in a row, and accepted──► resolved
 //! ```
+//!
+//! An exit of NimsForest is over when it is seen. It is pending at once, and is forgotten instead of resolved.
 
 use std::collections::BTreeMap;
 
+use forest_basics::reason::Reason;
 use forest_core::health::{ForestProblem, NotificationReport, NotificationStage, NotifiedProblem};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -18,6 +21,14 @@ const CONFIRMATION_ROUNDS: u32 = 6;
 const MAINTENANCE_ROUNDS: u32 = 60;
 /// Time for which a resolved problem is remembered, so that a node that was down does not resolve it again.
 const RESOLVED_TTL: SignedDuration = SignedDuration::from_hours(30 * 24);
+/// Time for which a notified exit is remembered. It outlasts the exit in the health reports.
+const EXIT_TTL: SignedDuration = SignedDuration::from_mins(15);
+/// Number of exits that wait for a webhook which is down. Later ones are not notified.
+const MAX_PENDING_EXITS: usize = 16;
+
+fn is_exit(record: &NotifiedProblem) -> bool {
+    record.problem.reason.known() == Some(Reason::NimsforestExited)
+}
 
 /// The problems that this node has seen recently.
 #[derive(Default)]
@@ -78,9 +89,22 @@ impl NotificationLedger {
             }
         }
         self.problems.retain(|_, record| {
-            record.stage != NotificationStage::Resolved
-                || Timestamp::now().duration_since(record.changed_at) < RESOLVED_TTL
+            let age = Timestamp::now().duration_since(record.changed_at);
+            match record.stage {
+                NotificationStage::Resolved => age < RESOLVED_TTL,
+                NotificationStage::Firing if is_exit(record) => age < EXIT_TTL,
+                _ => true,
+            }
         });
+    }
+
+    /// Adds those of the `exits` that are new.
+    pub(super) fn open_exits(&mut self, exits: &BTreeMap<String, ForestProblem>) {
+        let is_pending =
+            |record: &&NotifiedProblem| is_exit(record) && record.stage == NotificationStage::Pending;
+        if self.problems.values().filter(is_pending).count() < MAX_PENDING_EXITS {
+            self.open(exits.iter());
+        }
     }
 
     /// Adds those of the `lasting` problems that are new. Each is reported even if it ends before the webhook is available.
@@ -100,7 +124,9 @@ impl NotificationLedger {
         let due = self.problems.iter().filter_map(|(id, record)| {
             let stage = match record.stage {
                 NotificationStage::Pending => NotificationStage::Firing,
-                NotificationStage::Firing if has_ended(id, &record.problem) => NotificationStage::Resolved,
+                NotificationStage::Firing if !is_exit(record) && has_ended(id, &record.problem) => {
+                    NotificationStage::Resolved
+                }
                 _ => return None,
             };
             Some((id.clone(), NotifiedProblem { stage, ..record.clone() }))
@@ -121,7 +147,6 @@ impl NotificationLedger {
 
 #[cfg(test)]
 mod tests {
-    use forest_basics::reason::Reason;
     use forest_core::health::NotificationStage::{Firing, Resolved};
 
     use super::*;
@@ -169,6 +194,22 @@ mod tests {
         assert_eq!(sender.run("xxxxx......xxxxx......"), []);
         assert_eq!(sender.run(&"xx...".repeat(20)), [Firing]);
         assert_eq!(sender.run("......xxxxxx"), [Resolved, Firing]);
+    }
+
+    #[test]
+    fn exit_is_notified_at_once_and_only_once_and_never_resolved() {
+        let mut sender = Sender::default();
+        let exit = ForestProblem {
+            reason: Reason::NimsforestExited.into(),
+            nodes: Vec::new(),
+            message: String::new(),
+            remedy: String::new(),
+        };
+
+        for expected in [&[Firing][..], &[]] {
+            sender.ledger.open_exits(&[("exit".to_owned(), exit.clone())].into());
+            assert_eq!(sender.run("........"), expected);
+        }
     }
 
     #[test]

@@ -142,6 +142,7 @@ impl Notifier {
             let is_sender = forest.sender() == Some(self.settings.node.as_str());
             if is_sender {
                 ledger.value.open(sightings.lasting());
+                ledger.value.open_exits(&forest.exits());
             }
             if messages.begin_round()
                 && let Some(url) = &urls.webhook

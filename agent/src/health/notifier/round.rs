@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use forest_basics::reason::Reason;
 use forest_basics::sanitize;
 use forest_core::diagnosis::{Diagnosis, ForestState, Problem, ProblemSubject, Remedy, diagnose};
-use forest_core::health::ForestProblem;
+use forest_core::health::{ForestProblem, NimsforestExitReport};
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 
 /// Seconds that an agent needs after a start or a reload to find the problems of its checks and its backups again.
@@ -92,6 +92,22 @@ impl<'a> NotifierRound<'a> {
             }
         }
         by_id
+    }
+
+    /// Returns the recent exits of NimsForest by id, which is `nimsforest_exited/NODE/TIME`.
+    pub(super) fn exits(&self) -> BTreeMap<String, ForestProblem> {
+        let reason = Reason::NimsforestExited;
+        let events = self.state.reports().flat_map(|report| &report.nimsforest_events);
+        let to_notification = |exit: &NimsforestExitReport| {
+            let problem = ForestProblem {
+                reason: reason.into(),
+                nodes: vec![exit.node.clone()],
+                message: exit.describe(),
+                remedy: Remedy::manual(self.state.forest, reason.remedy()).next,
+            };
+            (format!("{reason}/{}/{}", exit.node, exit.time), problem)
+        };
+        events.flat_map(|events| &events.exits).map(to_notification).collect()
     }
 
     /// Returns the problem of the streams that has `reason`, if that is one of [`REASONS_BY_OBJECT`].

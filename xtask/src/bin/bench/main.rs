@@ -9,6 +9,7 @@ mod failover;
 mod lifecycle;
 mod maintenance;
 mod many_streams;
+mod queue;
 mod recovery;
 mod register;
 mod scale;
@@ -58,6 +59,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("recovery", recovery::run),
         ("failover", failover::run),
         ("switchover", switchover::run),
+        ("queue", queue::run),
         ("register", register::run),
     ];
     if let Some(name) = names.iter().find(|name| benchmarks.iter().all(|(known, _)| !selects(name, known))) {

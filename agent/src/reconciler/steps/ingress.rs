@@ -15,6 +15,7 @@ use forest_basics::reason::Reason;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::IngressServerReport;
 use forest_core::signed_document::ExternalClientSettings;
+use forest_core::spec::ClientProtocol;
 use forest_core::spec::server_config::{ConfiguredServer, ServerConfigState};
 use forest_core::streams::format_count;
 use rustls::pki_types::CertificateDer;
@@ -254,9 +255,11 @@ impl IngressServerReconcileStep {
             return Ok(ServerConfigUpdateMethod::None);
         }
 
-        // The listeners and users that a previous agent gave the server are unknown.
-        let can_reload =
-            self.state().loaded_clients.as_ref().is_some_and(|loaded| !loaded.requires_restart_for(clients));
+        let can_reload = match &self.state().loaded_clients {
+            Some(loaded) => !loaded.requires_restart_for(clients),
+            // The users that a previous agent gave the server are unknown, and a leaf node would keep its access.
+            None => !clients.accepts(ClientProtocol::LeafNodes) && listeners::are_loaded(spec),
+        };
         Ok(if can_reload { ServerConfigUpdateMethod::Reload } else { ServerConfigUpdateMethod::Restart })
     }
 

@@ -75,6 +75,7 @@ impl BotFixture {
 
         assert!(output.stdout.contains("Webhook was set"), "{output:?}");
         self.services.install_root(&self.cloud);
+        self.cloud.grant_ssh_access(&self.cli);
     }
 
     /// Delivers a message to the registered webhook, as Telegram would.
@@ -141,6 +142,9 @@ fn readme_leads_to_a_telegram_bot_that_answers_every_chat() {
 
     kill_loses_no_chat_and_no_payment(&bot);
     planned_stops_repeat_no_chat(&bot);
+
+    run_command(&mut bot.shell("morpheus shrink nims nims-node-2 nims-node-3")).assert_exit_code(0);
+    kill_loses_no_chat_and_no_payment(&bot);
 }
 
 fn kill_loses_no_chat_and_no_payment(bot: &BotFixture) {

@@ -22,7 +22,7 @@ NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not 
 	Linux virtual machine, or install morpheus as docs/guides/install.md describes and use `morpheus plant cloud` or \
 	`morpheus plant ssh`
 
-.PHONY: help build install demo check test test-system test-slow test-full test-live sweep vm lint fmt doc deny tools manual \
+.PHONY: help build install demo check test test-system test-slow test-full test-live sweep vm lint lint-scripts fmt doc deny tools manual \
 	book pictures alerts bench fuzz dist installed fresh prerequisites require-linux require-root build-dev build-tests
 
 help: ## show this list
@@ -75,6 +75,10 @@ lint: require-linux prerequisites ## check formatting and run clippy
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
 	cargo clippy --locked --workspace --test system --test slow --all-features -- -D warnings
+
+lint-scripts: ## run ShellCheck on the scripts that are newer than release 0.1
+	@tools/install.sh shellcheck
+	.tools/shellcheck/shellcheck findings/nats-server-keeps-mappings-at-a-reload.sh
 
 fmt: ## format the code
 	cargo fmt --all

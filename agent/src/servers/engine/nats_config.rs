@@ -380,7 +380,7 @@ impl NatsConfigTextBuilder {
     }
 
     /// Adds the top-level `mappings`. A reload keeps the previous ones unless there is a block, so a server that may have had
-    /// an event mapping gets even an empty one.
+    /// an event mapping gets even an empty one (`findings/nats-server-keeps-mappings-at-a-reload.sh`).
     fn top_level_mappings(&mut self, mappings: &Map<String, Value>, options: &NodeServerOptions) {
         if options.event_route.is_some() || !mappings.is_empty() {
             self.block("mappings", |block| block.entries(mappings));

@@ -28,7 +28,7 @@ const HOSTNAMES: [&str; 2] = ["api.anthropic.com", "api.telegram.org"];
 const WEBHOOK_PORTS: [u16; 4] = [443, 80, 88, 8443];
 const MAX_MESSAGE_CHARS: usize = 4096;
 
-/// What the bot has done at Telegram.
+/// The bot's calls of Telegram.
 #[derive(Debug, Default)]
 pub struct ChatServicesState {
     /// The URL that `setWebhook` has registered.

@@ -78,7 +78,7 @@ async fn find_servers(system: &TokioResolver, name: &Name) -> Option<Addresses> 
     None
 }
 
-/// What an authoritative server has for a name.
+/// The answer of an authoritative server for a name.
 enum NameRecords {
     Addresses(Addresses),
     Alias(Name),

@@ -36,7 +36,7 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which they are checked again after that. The cause may have been an overloaded machine.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How the end of an event's work is found.
+/// The way in which the end of an event's work is found.
 #[derive(Clone)]
 pub(super) enum Completion {
     /// That is not known yet.
@@ -46,7 +46,7 @@ pub(super) enum Completion {
     Acknowledged,
 }
 
-/// What the feeders of all trees share.
+/// The state that the feeders of all trees share.
 pub(super) struct FedProcess<'a> {
     pub(super) pid: u32,
     pub(super) context: &'a NodeContext,

@@ -37,7 +37,7 @@ const FAILED_WRITE_DELAY: Duration = Duration::from_secs(2);
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How an attempt at a batch has ended.
+/// The result of an attempt at a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Finished,

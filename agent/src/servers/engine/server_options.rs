@@ -39,7 +39,7 @@ pub struct NodeServerOptions {
     /// The dotted keys of the spec that agent.yaml overrides.
     pub overridden: Vec<String>,
     pub(super) secrets: Vec<Secret>,
-    /// Where the events of the servers' clients go. It is `None` unless the engine is NimsForest.
+    /// The destination of the events of the servers' clients. It is `None` unless the engine is NimsForest.
     pub event_route: Option<EventRoute>,
 }
 

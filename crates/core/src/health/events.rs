@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::streams::format_count;
 
-/// What a node of a NimsForest forest knows about the events in `RIVER`.
+/// The view that a node of a NimsForest forest has of the events in `RIVER`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NimsforestEventsReport {
     /// Number of stored events that are neither finished nor parked, including those that no tree watches. Only the active
@@ -31,7 +31,7 @@ pub struct NimsforestExitReport {
     /// The time at which the exit was noticed.
     #[schemars(with = "Rfc3339Schema")]
     pub time: Timestamp,
-    /// How it ended, such as `signal 9`.
+    /// The cause of its end, such as `signal 9`.
     pub cause: String,
     /// Number of unfinished events, which the next run repeats. For a node that stopped responding, it is that of the
     /// node's last report. It is `null` if no agent saw the exit.

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::health::ParkCause;
 use crate::streams::format_count;
 
-/// What is done with parked events.
+/// An action on parked events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::EnumString)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]

@@ -19,7 +19,7 @@ pub struct WebhookListOutput {
 pub struct StoredWebhookGroup {
     /// The name of the source in forest.yaml.
     pub source: String,
-    /// What has become of the requests.
+    /// The state of the requests.
     pub state: StoredWebhookState,
     /// The number of requests.
     pub count: u64,
@@ -36,7 +36,7 @@ impl StoredWebhookGroup {
     }
 }
 
-/// What has become of a stored request.
+/// The state of a stored request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum StoredWebhookState {

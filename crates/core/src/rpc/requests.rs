@@ -206,7 +206,7 @@ pub struct SelfReport;
 /// Lists, shows, replays or discards NimsForest's parked events.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ParkedEvents {
-    /// What is done with them.
+    /// The action on them.
     pub action: ParkedAction,
     /// The ids of the events. An empty list selects all.
     pub ids: Vec<u64>,

@@ -7,7 +7,7 @@ use forest_basics::testing::{assert_json_includes, parse_losslessly, read_sample
 
 use super::*;
 
-/// What Slack, Mattermost, Discord or Telegram would turn into a mention or a link.
+/// Text that Slack, Mattermost, Discord or Telegram would turn into a mention or a link.
 const MARKUP: [&str; 9] = [
     "@channel",
     "@everyone",

@@ -27,10 +27,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use async_nats::{HeaderMap, Request};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use forest_basics::wait::Poller;
 use forest_core::nats::monitor::ConnzEntry;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::monitor::MonitoringClient;
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -205,6 +209,21 @@ pub(super) async fn wait_until_idle(
         Ok(())
     };
     timeout_at(deadline, wait).await.context("it is still busy")?
+}
+
+/// Returns the payload in the envelope `message`. Like Go, it ignores the case of the key.
+pub(super) fn decode_payload(message: &[u8]) -> Option<Vec<u8>> {
+    let envelope: Map<String, Value> = serde_json::from_str(&String::from_utf8_lossy(message)).ok()?;
+    let (_, data) = envelope.iter().find(|(key, _)| key.eq_ignore_ascii_case("data"))?;
+    BASE64.decode(data.as_str()?.replace(['\r', '\n'], "")).ok()
+}
+
+/// Returns whether `message` is an envelope whose payload is a JSON object. Every tree acknowledges any other payload, and
+/// drops it.
+pub(super) fn has_usable_payload(message: &[u8]) -> bool {
+    let Some(payload) = decode_payload(message) else { return false };
+    let text = String::from_utf8_lossy(&payload);
+    text.trim_start().starts_with('{') && serde_json::from_str::<IgnoredAny>(&text).is_ok()
 }
 
 /// Returns whether a tree's `reply` to an event says that it cannot decode it.

@@ -152,3 +152,17 @@ fn failed_write_is_attributed_to_its_kind_of_nim() {
     }
     assert_eq!(find_failed_write("[AfterSalesNim] Error handling payment.failed: invalid JSON"), None);
 }
+
+#[test]
+fn only_an_envelope_with_a_json_object_is_usable() {
+    for message in [r#"{"subject": "river.a", "data": "e30="}"#, r#"{"Data": "e30=\n"}"#] {
+        assert!(has_usable_payload(message.as_bytes()), "{message}");
+    }
+
+    // The last three have the payloads `hi`, `null` and `{`.
+    for message in
+        ["hi", r#"{"text": "hi"}"#, r#"{"data": "aGk="}"#, r#"{"data": "bnVsbA=="}"#, r#"{"data": "ew=="}"#]
+    {
+        assert!(!has_usable_payload(message.as_bytes()), "{message}");
+    }
+}

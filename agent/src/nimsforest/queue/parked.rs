@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::time::round_to_seconds;
@@ -12,10 +10,10 @@ use forest_core::output::{ParkedAction, ParkedEvent, ParkedEventsOutput};
 use forest_core::rpc::ParkedEvents;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
-use serde_json::Value;
 
 use super::store::{EventStore, StoredEvent};
 use super::{PARKED_PREFIX, QUEUED_PREFIX};
+use crate::nimsforest::internals::decode_payload;
 use crate::nimsforest::streams::RIVER;
 
 /// Number of events that are read at a time.
@@ -115,10 +113,4 @@ fn describe(event: &StoredEvent, action: ParkedAction) -> Option<ParkedEvent> {
         message: is_shown.then(|| text(&event.data)),
         payload: decode_payload(&event.data).filter(|_| is_shown).map(|payload| text(&payload)),
     })
-}
-
-/// Returns the payload in the envelope `message`.
-fn decode_payload(message: &[u8]) -> Option<Vec<u8>> {
-    let envelope: Value = serde_json::from_slice(message).ok()?;
-    BASE64.decode(envelope["data"].as_str()?).ok()
 }

@@ -192,11 +192,14 @@ impl<'a> TreeFeeder<'a> {
         Ok(outcome)
     }
 
-    /// Sends the events to the tree as its consumer would. Returns those that it has rejected, and the others.
+    /// Sends the events to the tree as its consumer would. Returns those that it cannot decode, and the others.
     async fn hand_over(
         &self,
         batch: Vec<StoredEvent>,
     ) -> anyhow::Result<(Vec<StoredEvent>, Vec<StoredEvent>)> {
+        let (batch, mut rejected): (Vec<_>, Vec<_>) =
+            batch.into_iter().partition(|event| internals::has_usable_payload(&event.data));
+
         // A tree that hangs is reported as a stall. Sending its events again would only repeat them.
         let client = self.process.nats.client();
         let send = |event: &StoredEvent| {
@@ -205,7 +208,7 @@ impl<'a> TreeFeeder<'a> {
         let replies =
             try_join_all(batch.iter().map(send)).await.context("the tree has not taken an event")?;
 
-        let (mut rejected, mut accepted) = (Vec::new(), Vec::new());
+        let mut accepted = Vec::new();
         for (event, reply) in batch.into_iter().zip(replies) {
             if internals::is_rejection(&reply.payload) {
                 rejected.push(event);

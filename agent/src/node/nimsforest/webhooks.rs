@@ -33,6 +33,8 @@ struct ResponseHistory {
     counts_by_status: BTreeMap<u16, u64>,
     /// The last request for a source that was refused because of its body, and the time of that.
     last_unfit: Option<(Instant, Fault)>,
+    /// Number of such requests since that warning began.
+    unfit_count: u64,
     /// Keeps senders from flooding the log.
     logged_refusals: RepeatedLogFilter,
 }
@@ -125,7 +127,17 @@ impl WebhookHandle {
                 if source.is_some() { tracing::warn!("{message}") } else { tracing::info!("{message}") }
             }
             if source.is_some() && matches!(status, StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE) {
-                let fault = Fault::new(Reason::NimsforestWebhookUnfit, message);
+                let is_recent = |(time, _): &(Instant, _)| now - *time < UNFIT_WARNING_DURATION;
+                let earlier =
+                    if history.last_unfit.as_ref().is_some_and(is_recent) { history.unfit_count } else { 0 };
+                history.unfit_count = earlier + 1;
+
+                let others = if earlier == 0 {
+                    String::new()
+                } else {
+                    format!(", after {earlier} more with status 400 or 413")
+                };
+                let fault = Fault::new(Reason::NimsforestWebhookUnfit, format!("{message}{others}"));
                 history.last_unfit =
                     Some((now, fault.with_public_message("a webhook was refused because of its body")));
             }
@@ -186,6 +198,9 @@ mod tests {
 
         assert_eq!(handle.response_counts(), [(401, 1), (413, 2)].into());
         assert!(handle.unfit_fault(now()).unwrap().message.contains("shop"));
+
+        handle.record_response(StatusCode::BAD_REQUEST, Some("shop"));
+        assert!(handle.unfit_fault(now()).unwrap().message.contains("after 1 more"));
         assert_eq!(handle.unfit_fault(now() + UNFIT_WARNING_DURATION), None);
     }
 

@@ -131,8 +131,7 @@ fn wait_for_conversion(forest: &JourneyForest) {
 /// It would accept events, and process none.
 pub(super) fn previous_agent_is_refused(journey: &mut Journey) {
     let agent = programs_dir().join("forest-agent");
-    let refusal =
-        journey.forest.run(&format!("upgrade grove --agent-binary {} --downgrade", agent.display())).json();
+    let refusal = journey.forest.run(&format!("upgrade grove --agent-binary {}", agent.display())).json();
     assert_eq!(refusal["error"]["reason"], "state_format", "{refusal:#}");
 }
 

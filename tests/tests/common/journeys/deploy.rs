@@ -27,8 +27,9 @@ const FOREST_YAML: &str = "trees:
 const ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [app/config/forest.yaml] }";
 const USER_KEYS: &str = "users: { probe: { unrestricted: true } }";
 const BROKEN_SCRIPT: &str = "function process(input\n";
-const WEBHOOK_SOURCE: &str =
-    "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop } }\n";
+const WEBHOOK_SOURCE: &str = "sources: { shop: { type: http_webhook, path: /shop/5c0e7a1d93b84f26a7d1c3e90b5f8a42, publishes: river.shop } }\n";
+/// Its path, which is random, because the source has no secret.
+const WEBHOOK_PATH: &str = "/shop/5c0e7a1d93b84f26a7d1c3e90b5f8a42";
 /// The port on which the agent takes webhooks by default.
 const WEBHOOK_PORT: u16 = 8081;
 /// The port on which NimsForest takes webhooks from its agent.
@@ -116,7 +117,7 @@ fn assert_text_of_a_sender_causes_no_rollback(forest: &JourneyForest) {
         let deployment = scope.spawn(|| run_command(&mut apply));
         wait_until("the deployment has ended", || {
             for body in shop::bodies_that_write_to_the_log() {
-                let response = http::post((Ipv4Addr::LOCALHOST, WEBHOOK_PORT).into(), "/shop", &body);
+                let response = http::post((Ipv4Addr::LOCALHOST, WEBHOOK_PORT).into(), WEBHOOK_PATH, &body);
                 accepted += usize::from(response.is_ok_and(|response| response.code == 200));
             }
             deployment.is_finished().then_some(())

@@ -12,7 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::application::{FakeNimsforestApplication, observer_error};
 use super::fault::InjectedNimsforestFault;
-use super::goroutines::Goroutines;
+use super::goroutines::{Goroutines, TREE};
 use super::library::EmulatedGoJetStreamClient;
 use super::record::NimsforestEventLogWriter;
 use super::registry::{self, ForestAndNodeIds};
@@ -157,9 +157,6 @@ async fn run_application(
             Err(_) => return SERVER_TIMEOUT_MESSAGE.to_owned(),
         }
     };
-    if settings.fault == Some(InjectedNimsforestFault::ServerOnly) {
-        return report_operational(event_log).await;
-    }
     if let Some(line) = apply_startup_fault(settings).await {
         return line;
     }
@@ -169,6 +166,14 @@ async fn run_application(
         Ok(client) => client,
         Err(err) => return format!("❌ Failed to connect to embedded NATS: {err}"),
     };
+    if settings.fault == Some(InjectedNimsforestFault::ServerOnly) {
+        // One idle subscription lets the agent follow its work.
+        if let Ok(inbox) = client.subscribe(client.new_inbox()).await {
+            let mut pings = goroutines.dispatch(&client, inbox, TREE);
+            tokio::task::spawn(async move { pings.next().await });
+        }
+        return report_operational(event_log).await;
+    }
     print_line("Initializing core components...");
     let library = EmulatedGoJetStreamClient { client, request_timeout: settings.request_timeout };
     let application = match FakeNimsforestApplication::start(library, goroutines).await {

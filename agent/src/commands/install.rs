@@ -2,7 +2,7 @@
 //! command that cloud-init has to call. Running it again with a newer agent updates the machine to that version's
 //! requirements.
 
-mod nftables;
+mod packages;
 mod prerequisites;
 pub(super) mod security_updates;
 pub(super) mod unit;
@@ -39,7 +39,7 @@ pub(super) fn perform(
     }
     // The agent is installed even without nft. It then starts no server, and reports the cause in /health.
     if settings.firewall.manage
-        && let Err(err) = block_on(nftables::install_if_missing())?
+        && let Err(err) = block_on(packages::install_if_missing())?
     {
         print_warning(&format!(
             "failed to install nftables: {err:#}; no server starts until you install it or set \

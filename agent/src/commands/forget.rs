@@ -42,6 +42,7 @@ use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
 use crate::servers::engine::EngineProperties;
+use crate::servers::engine::nimsforest::client_port::is_greeting;
 use crate::share::{ClusterRecordStore, ShareClient};
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
@@ -457,11 +458,8 @@ impl ForgetDeadNodeCommand<'_> {
             return Some("agent");
         }
 
-        let varz = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT)
-            .ok()?
-            .varz((ip, entry.monitor_port()).into())
-            .await;
-        if varz.is_ok_and(|varz| varz.server_name == entry.id) {
+        // The greeting of a route port shows less than the monitoring port, which is in plain text too.
+        if is_greeting((ip, entry.cluster_port()).into(), &entry.id, OPERATION_REQUEST_TIMEOUT).await {
             return Some("NATS server");
         }
         None

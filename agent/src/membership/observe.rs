@@ -2,19 +2,27 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::reason::Reason;
+use forest_core::health::HealthCheckName;
 use forest_core::nats::monitor::Jsz;
 use forest_core::registry::RegisteredNode;
+use forest_core::signed_document::ForestDocument;
 use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::system::{self, MetaGroup};
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
+use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::data::witness_replicas;
 use crate::node::{EngineProbeResult, PeerReportedLeader, ProbedClusterState, SystemAccountEndpoint};
 use crate::servers::engine::store::options::ReportedJetStreamStore;
 
 /// Pause between two searches of all peers for a meta leader, for each peer beyond the second.
 const SEARCH_PAUSE_PER_PEER: Duration = Duration::from_millis(100);
+/// Timeout for asking one peer, which is part of a probe.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Finds a peer that reports a meta leader, usually with requests to only one of them.
 ///
@@ -31,7 +39,7 @@ impl PeerLeaderSearch {
     /// Returns one of `peers` and the leader that it reports. In a new forest, the `founder` is the first to have one.
     pub async fn find(
         &mut self,
-        monitor: &MonitoringClient,
+        document: &ForestDocument,
         peers: &[RegisteredNode],
         founder: Option<&str>,
     ) -> Option<PeerReportedLeader> {
@@ -45,9 +53,9 @@ impl PeerLeaderSearch {
         let (first, others): (Vec<_>, Vec<_>) =
             peers.iter().partition(|peer| Some(peer.id.as_str()) == preferred);
 
-        let mut found = find_peer_with_leader(monitor, &first).await;
+        let mut found = find_peer_with_leader(document, &first).await;
         if found.is_none() && (is_full_search_due || self.last_source.is_some()) {
-            found = find_peer_with_leader(monitor, &others).await;
+            found = find_peer_with_leader(document, &others).await;
             self.next_full_search = Some(Instant::now() + pause);
         }
         self.last_source = found.as_ref().map(|report| report.peer.clone());
@@ -110,28 +118,29 @@ fn meta_leader_name(jsz: &Jsz) -> Option<String> {
 }
 
 async fn find_peer_with_leader(
-    monitor: &MonitoringClient,
+    document: &ForestDocument,
     peers: &[&RegisteredNode],
 ) -> Option<PeerReportedLeader> {
-    let mut queries: FuturesUnordered<_> = peers.iter().map(|peer| ask_for_leader(monitor, peer)).collect();
+    let mut queries: FuturesUnordered<_> =
+        peers.iter().map(|peer| timeout(PEER_TIMEOUT, ask_for_leader(document, peer))).collect();
     while let Some(response) = queries.next().await {
-        if response.is_some() {
-            return response;
+        if let Ok(Some(found)) = response {
+            return Some(found);
         }
     }
     None
 }
 
-async fn ask_for_leader(monitor: &MonitoringClient, peer: &RegisteredNode) -> Option<PeerReportedLeader> {
-    let addr = peer.monitor_addr();
-    let leader = meta_leader_name(&monitor.jsz(addr).await.ok()?)?;
+/// Asks the peer's agent over TLS, because the monitoring port of a nats-server is in plain text.
+async fn ask_for_leader(document: &ForestDocument, peer: &RegisteredNode) -> Option<PeerReportedLeader> {
+    // A connection shows that the server still runs, and that its firewall and its tunnel admit this node.
+    TcpStream::connect(peer.monitor_addr()).await.ok()?;
 
-    // Check the server name, because the address may now belong to an unrelated server.
-    let varz = monitor.varz(addr).await.ok()?;
-    if varz.server_name != peer.id.as_str() {
+    let report = fetch_health(AgentEndpoint::of_peer(peer, document)?).await.ok()?;
+    if report.checks[HealthCheckName::NatsJetstream].has_reason(Reason::Stale) {
         return None;
     }
-    Some(PeerReportedLeader { peer: peer.id.to_string(), leader })
+    Some(PeerReportedLeader { peer: peer.id.to_string(), leader: report.leader? })
 }
 
 /// Fetches the meta group from the leader's monitoring port, for nodes without a system account user. Returns `None` if

@@ -300,8 +300,8 @@ impl NodeServerProber {
             observe::observe_cluster(&mut self.system_client, &self.monitor, process, system_endpoint, peers),
             self.client_counter.count(&self.monitor, settings.listen.monitor, process),
         );
-        if view.reported_leader.is_none() {
-            view.peer_reported_leader = self.leader_search.find(&self.monitor, peers, founder).await;
+        if let (None, Some(document)) = (&view.reported_leader, &state.share.document) {
+            view.peer_reported_leader = self.leader_search.find(document.content(), peers, founder).await;
         } else {
             self.leader_search = PeerLeaderSearch::default();
         }

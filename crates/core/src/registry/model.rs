@@ -59,6 +59,12 @@ impl RegistryNodeEntry {
         self.ip.parse().ok()
     }
 
+    /// Returns the port on which the node's server accepts routes.
+    #[must_use]
+    pub fn cluster_port(&self) -> u16 {
+        self.port("cluster_port", CLUSTER_PORT)
+    }
+
     /// Returns the node's NATS monitoring port.
     #[must_use]
     pub fn monitor_port(&self) -> u16 {

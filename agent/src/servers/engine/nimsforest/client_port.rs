@@ -32,15 +32,23 @@ pub async fn connect(address: SocketAddr, name: &str, time_limit: Duration) -> O
     timeout(time_limit, read_client_greeting(dial_address(address), name)).await.ok().flatten()
 }
 
-/// Reads the `INFO` line at `address` and checks that it is the client greeting of `name`. A greeting to other servers
-/// has no `client_id`.
+/// Returns whether the server `name` greets on the port `address`, of whatever kind that is.
+pub async fn is_greeting(address: SocketAddr, name: &str, time_limit: Duration) -> bool {
+    matches!(timeout(time_limit, read_greeting(address, name)).await, Ok(Some(_)))
+}
+
+/// A greeting to other servers has no `client_id`.
 async fn read_client_greeting(address: SocketAddr, name: &str) -> Option<TcpStream> {
+    let (stream, info) = read_greeting(address, name).await?;
+    info.get("client_id").map(|_| stream)
+}
+
+/// Reads the `INFO` line at `address`, and checks that it is that of `name`.
+async fn read_greeting(address: SocketAddr, name: &str) -> Option<(TcpStream, Value)> {
     let mut line = String::new();
     let mut stream = TcpStream::connect(address).await.ok()?;
     BufReader::new((&mut stream).take(MAX_INFO_BYTES)).read_line(&mut line).await.ok()?;
 
     let info: Value = serde_json::from_str(line.strip_prefix("INFO ")?).ok()?;
-    let is_client_greeting =
-        info.get("server_name")?.as_str() == Some(name) && info.get("client_id").is_some();
-    if is_client_greeting { Some(stream) } else { None }
+    if info["server_name"] == name { Some((stream, info)) } else { None }
 }

@@ -68,9 +68,9 @@ Maintainer: $maintainer
 Installed-Size: $(du -sk "$root/usr" | cut -f 1)
 END
 [ -z "${DIST_HOMEPAGE:-}" ] || echo "Homepage: $DIST_HOMEPAGE" >>"$root/DEBIAN/control"
-# The released binaries are static and need no library. `forest-agent install` cannot install nftables while dpkg is
+# The released binaries are static and need no library. `forest-agent install` cannot install its tools while dpkg is
 # running it.
-[ "$binary" != forest-agent ] || echo 'Depends: debconf, nftables' >>"$root/DEBIAN/control"
+[ "$binary" != forest-agent ] || echo 'Depends: debconf, nftables, wireguard-tools' >>"$root/DEBIAN/control"
 package=$directory/${binary}_${version}_$architecture.deb
 dpkg-deb --root-owner-group --build "$root" "$package" >/dev/null
 echo "$package"

@@ -35,6 +35,7 @@ mod share;
 pub mod testing;
 mod timeouts;
 mod tls_proxy;
+mod tunnel;
 
 use std::process::ExitCode;
 

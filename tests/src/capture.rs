@@ -1,4 +1,4 @@
-//! Captures loopback traffic with tcpdump. Requires root.
+//! Captures traffic with tcpdump. Requires root.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -17,17 +17,23 @@ pub struct PacketCapture {
 }
 
 impl PacketCapture {
-    /// Starts capturing all TCP traffic to and from `ports` into `file`.
+    /// Starts capturing all TCP traffic on loopback to and from `ports` into `file`.
+    #[must_use]
+    pub fn start(file: &Path, ports: &[u16]) -> Self {
+        let filter: Vec<_> = ports.iter().map(|port| format!("tcp port {port}")).collect();
+        Self::start_on("lo", file, &filter.join(" or "))
+    }
+
+    /// Starts capturing the packets on `interface` that pass `filter` into `file`.
     ///
     /// # Panics
     /// Panics if tcpdump does not start.
     #[must_use]
-    pub fn start(file: &Path, ports: &[u16]) -> Self {
-        let filter: Vec<_> = ports.iter().map(|port| format!("tcp port {port}")).collect();
+    pub fn start_on(interface: &str, file: &Path, filter: &str) -> Self {
         let mut tcpdump = Command::new("tcpdump")
-            .args(["-i", "lo", "-U", "--immediate-mode", "-s", "0", "-Z", "root", "-w"])
+            .args(["-i", interface, "-U", "--immediate-mode", "-s", "0", "-B", "65536", "-Z", "root", "-w"])
             .arg(file)
-            .arg(filter.join(" or "))
+            .arg(filter)
             .stderr(Stdio::piped())
             .spawn()
             .expect("failed to start tcpdump: run `make test-system` to install it");
@@ -55,8 +61,7 @@ impl PacketCapture {
         self.tcpdump.wait().expect("failed to wait for tcpdump");
         let bytes = fs::read(&self.file).expect("failed to read the capture file");
         assert!(bytes.len() > 1_000, "the capture file is nearly empty");
-        let captured = String::from_utf8_lossy(&bytes);
-        texts.iter().filter(|text| captured.contains(text.as_str())).cloned().collect()
+        texts.iter().filter(|text| memchr::memmem::find(&bytes, text.as_bytes()).is_some()).cloned().collect()
     }
 }
 

@@ -15,6 +15,7 @@ use anyhow::{Context, ensure};
 use rustix::process::Signal;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use crate::capture::PacketCapture;
 use crate::command::RunningCommand;
 use crate::process;
 use crate::wait::wait_until;
@@ -232,6 +233,12 @@ impl SimulatedHostsBridgeNetwork {
     /// Panics if the host does not exist.
     pub fn in_namespace<T: Send>(&self, n: usize, work: impl FnOnce() -> T + Send) -> T {
         run_in_namespace(&self.namespace(n), work)
+    }
+
+    /// Starts capturing everything but ssh on the links of all hosts into `file`.
+    #[must_use]
+    pub fn capture(&self, file: &Path) -> PacketCapture {
+        run_in_namespace(&self.switch_namespace(), || PacketCapture::start_on("br0", file, "not tcp port 22"))
     }
 
     fn switch_namespace(&self) -> String {

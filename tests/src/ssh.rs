@@ -11,6 +11,7 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 use crate::cloud::cli_host::run_command;
+use crate::cloud::machine::SUPPLY_WIREGUARD;
 use crate::cloud::{CapturedCommandOutput, SimulatedMachine};
 use crate::executables::write_script;
 use crate::netns::SimulatedHostsBridgeNetwork;
@@ -201,7 +202,7 @@ impl SimulatedSshMachines {
         let host = self.network.namespace(n + 1);
         let machine = &mut self.machines[n - 1];
         let root = machine.path("root").display().to_string();
-        let boot_commands = format!("mount --bind {root} /root\n{BOOT_SCRIPT}");
+        let boot_commands = format!("mount --bind {root} /root\n{SUPPLY_WIREGUARD}{BOOT_SCRIPT}");
         let boot = machine.bind_mount_script() + &boot_commands;
         machine.start(&host, &["--mount", "--pid", "--fork", "--kill-child"], &boot, &[]);
     }

@@ -19,6 +19,7 @@ use super::output::{print_output, print_warning};
 use super::{AgentCliCommandError, CommandResult, ProcessEnv, block_on, preflight};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
+use crate::node::may_use_tunnel;
 
 const UNIT_NAME: &str = "forest-agent.service";
 pub(super) const UNIT_DIR: &str = "/etc/systemd/system";
@@ -39,11 +40,20 @@ pub(super) fn perform(
     }
     // The agent is installed even without nft. It then starts no server, and reports the cause in /health.
     if settings.firewall.manage
-        && let Err(err) = block_on(packages::install_if_missing())?
+        && let Err(err) = block_on(packages::install_if_missing("nft", "nftables"))?
     {
         print_warning(&format!(
             "failed to install nftables: {err:#}; no server starts until you install it or set \
              firewall.manage to false"
+        ));
+    }
+    // A single node gets the tools too, so that its forest can grow.
+    if may_use_tunnel(settings)
+        && settings.engine.encrypt_routes != Some(false)
+        && let Err(err) = block_on(packages::install_if_missing("wg", "wireguard-tools"))?
+    {
+        print_warning(&format!(
+            "failed to install wireguard-tools: {err:#}; NimsForest's routes to other nodes need them"
         ));
     }
     install(settings, config, environment)

@@ -409,6 +409,7 @@ fn initial_observed_state(
     let mut observed =
         ObservedNodeState { share: restore_cached_share(settings, cache), ..ObservedNodeState::default() };
     observed.network.firewall_start_blocker = steps::initial_firewall_start_blocker(settings);
+    observed.network.tunnel = crate::node::ObservedTunnel::initial(settings);
     observed.nimsforest.failover_status = FailoverStatusReceiver(status.failover.subscribe());
     observed
 }

@@ -28,8 +28,10 @@ use crate::config::{AgentSettings, ConfigError};
 use crate::firewall::tools::SystemFirewallTools;
 use crate::host::state_file::{StateFileKind, StateFileScope};
 use crate::membership::removal_marker::RemovalMarker;
+use crate::node::may_use_tunnel;
 use crate::reconciler::steps::remove_firewall_rules;
 use crate::servers::log_filter::server_log_filter;
+use crate::tunnel::TunnelSystem;
 
 /// The files in `data_dir`. nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
 const DATA_DIR_FILES: &[&str] = &["forest-store", "jetstream", "ocsp"];
@@ -110,8 +112,11 @@ pub(super) fn perform(
     let _lock = try_block_on(stop_orphaned_children(settings, environment))?;
 
     let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
-    let firewall = block_on(remove_firewall_rules(settings, tools))?;
+    let firewall = block_on(remove_firewall_rules(settings, tools.clone()))?;
     report.record("the firewall rules", firewall);
+    if may_use_tunnel(settings) {
+        report.record("the tunnel", block_on(TunnelSystem::new(tools).remove())?);
+    }
     if let Some(share) = &settings.share {
         let mountpoint = share.mountpoint.display().to_string();
         report.record(

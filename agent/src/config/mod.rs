@@ -118,6 +118,19 @@ impl AgentSettings {
         })
     }
 
+    /// Returns the ports on which the engine, the witness and the ingress server accept routes.
+    #[must_use]
+    pub fn route_ports(&self) -> [u16; 3] {
+        [self.listen.cluster, self.witness_listen().cluster, self.ingress_listen().cluster]
+            .map(|addr| addr.port())
+    }
+
+    /// Returns the tunnel's UDP port, which has the number of the engine's route port.
+    #[must_use]
+    pub fn tunnel_port(&self) -> u16 {
+        self.listen.cluster.port()
+    }
+
     /// Returns the loopback address on which NimsForest gets webhooks from the agent. The nodes of a local forest differ in
     /// their loopback addresses.
     #[must_use]
@@ -191,6 +204,8 @@ pub struct EngineSettings {
     pub user: Option<String>,
     /// The engine's launch options.
     pub launch_options: EngineLaunchSettings,
+    /// Whether NimsForest's routes go through the tunnel, or `None` if the signed document decides.
+    pub encrypt_routes: Option<bool>,
 }
 
 /// The engine's launch options from agent.yaml, in addition to those that it needs to run. In a NimsForest forest they

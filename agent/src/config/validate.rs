@@ -97,6 +97,7 @@ fn parse_engine(root: &ConfigField<'_>) -> Result<EngineSettings, ConfigProblem>
         options: ServerOptions::parse(&root.at("server"))?,
         user: table.get("user").map(|field| parse_user(&field)).transpose()?,
         launch_options: launch_options::parse_launch_options(table)?,
+        encrypt_routes: table.at("encrypt_routes").decode()?,
     })
 }
 

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use super::local_users::LocalUserPolicy;
 use crate::config::{AgentSettings, AuxServerListenAddresses, FirewallAllowedSources};
-use crate::node::NodeAddresses;
+use crate::node::{NodeAddresses, TunnelMode};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 
@@ -55,6 +55,10 @@ pub struct FirewallPolicy {
     pub route_address: Option<IpAddr>,
     /// Whether outgoing traffic on routes is limited to the peers too, because routes have no authentication.
     pub restricts_outgoing_routes: bool,
+    /// The UDP port of the tunnel, which only peers may reach.
+    pub tunnel_port: Option<u16>,
+    /// Whether routes outside the tunnel are dropped, in case its routing rules are deleted or overridden.
+    pub confines_routes: bool,
     /// The limit on this machine's own users, if any of them is rejected.
     pub local_users: Option<LocalUserPolicy>,
     /// Whether an installed limit on local users stays, because the node does not know the spec.
@@ -97,6 +101,8 @@ impl FirewallPolicy {
             closed_range: None,
             route_address: None,
             restricts_outgoing_routes: !EngineProperties::of(settings).secures_routes,
+            tunnel_port: None,
+            confines_routes: false,
             local_users: None,
             keeps_local_user_rules: false,
         };
@@ -121,6 +127,15 @@ impl FirewallPolicy {
             let addresses = addresses.filter(|own| own.is_assigned || own.address.ip().is_ipv4());
             self.route_address = addresses.map(|own| own.address.ip());
         }
+        self
+    }
+
+    /// Adds the rules that the tunnel needs in `mode`.
+    pub fn with_tunnel(mut self, settings: &AgentSettings, mode: Option<TunnelMode>) -> Self {
+        if matches!(mode, Some(TunnelMode::Preparing | TunnelMode::Alone | TunnelMode::Required)) {
+            self.tunnel_port = Some(settings.tunnel_port());
+        }
+        self.confines_routes = mode == Some(TunnelMode::Required);
         self
     }
 

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::local_users::{LocalUserPolicy, RejectedUsers};
 use super::policy::{FirewallPolicy, FirewallPortRule, PortAllowedSources, ROUTES_RULE};
 use super::simulate::{NftRuleset, SimulatedPacket, kind_and_content};
+use crate::node::TUNNEL_DEVICE;
 use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 
 /// The address family of the agent's nftables table: both IPv4 and IPv6.
@@ -48,6 +49,10 @@ impl NftTable {
         if policy.restricts_outgoing_routes {
             objects.extend(render_outgoing_routes(name, policy));
         }
+        if policy.confines_routes {
+            objects.extend(render_confined_routes(name, policy));
+        }
+        objects.extend(policy.tunnel_port.into_iter().flat_map(|port| render_tunnel_port(name, port)));
 
         for port_rule in &policy.rules {
             objects.extend(render_port_rule(name, port_rule));
@@ -206,6 +211,31 @@ fn render_outgoing_routes(table: &str, policy: &FirewallPolicy) -> Vec<Value> {
         }
     }
     rules
+}
+
+/// Returns the nftables rules that drop routes outside the tunnel. Those that are already open may still arrive there,
+/// because the nodes of an existing forest do not switch to the tunnel at the same instant.
+fn render_confined_routes(table: &str, policy: &FirewallPolicy) -> Vec<Value> {
+    let outside =
+        |key: &str| match_expr("!=", &json!({"meta": {"key": key}}), &json!({"set": ["lo", TUNNEL_DEVICE]}));
+    let is_route = |port: &str| match_expr("==", &payload("tcp", port), &json!({"set": route_ports(policy)}));
+    let is_new = match_expr("in", &payload("tcp", "flags"), &json!("syn"));
+    let drop = |chain: &str, conditions| rule(table, chain, "routes: tunnel only", conditions, "drop");
+    vec![
+        drop("input", vec![outside("iifname"), is_route("dport"), is_new]),
+        drop("output", vec![outside("oifname"), is_route("sport")]),
+        drop("output", vec![outside("oifname"), is_route("dport")]),
+    ]
+}
+
+fn render_tunnel_port(table: &str, port: u16) -> [Value; 2] {
+    [("ip", "@peers4"), ("ip6", "@peers6")].map(|(protocol, peers)| {
+        let conditions = vec![
+            match_expr("==", &payload("udp", "dport"), &json!(port)),
+            match_expr("!=", &payload(protocol, "saddr"), &json!(peers)),
+        ];
+        rule(table, "input", "tunnel", conditions, "drop")
+    })
 }
 
 fn route_ports(policy: &FirewallPolicy) -> BTreeSet<u16> {

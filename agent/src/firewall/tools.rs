@@ -1,4 +1,5 @@
-//! The firewall's interface to the system: runs `nft` and `ufw`, and reads ufw's files.
+//! The firewall's interface to the system: runs `nft` and `ufw`, and reads ufw's files. The tunnel runs its
+//! commands through it too.
 
 use std::ffi::{OsStr, OsString};
 use std::io;

@@ -13,6 +13,8 @@ use super::policy::{FirewallPolicy, PortAllowedSources};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UfwRule {
+    /// `tcp` or `udp`.
+    pub protocol: &'static str,
     pub ports: BTreeSet<u16>,
     /// The source network that the ufw rule allows, or `None` for any source.
     pub from: Option<IpNet>,
@@ -81,7 +83,7 @@ impl UfwRule {
     fn to_ufw_syntax(&self) -> String {
         let ports: Vec<_> = self.ports.iter().map(ToString::to_string).collect();
         let from = self.from.map_or_else(|| "any".to_owned(), |net| net.to_string());
-        format!("allow proto tcp from {from} to any port {}", ports.join(","))
+        format!("allow proto {} from {from} to any port {}", self.protocol, ports.join(","))
     }
 }
 
@@ -98,7 +100,16 @@ pub fn desired_rules(policy: &FirewallPolicy) -> BTreeSet<UfwRule> {
                 nets.map(|net| if net.prefix_len() == 0 { None } else { Some(net) }).collect()
             }
         };
-        rules.extend(from.into_iter().map(|from| UfwRule { ports: port_rule.ports.clone(), from }));
+        rules.extend(from.into_iter().map(|from| UfwRule {
+            protocol: "tcp",
+            ports: port_rule.ports.clone(),
+            from,
+        }));
+    }
+    if let Some(port) = policy.tunnel_port {
+        let to_rule =
+            |peer: &IpAddr| UfwRule { protocol: "udp", ports: [port].into(), from: Some((*peer).into()) };
+        rules.extend(policy.peers.iter().map(to_rule));
     }
     rules
 }
@@ -110,17 +121,18 @@ pub fn desired_rules(policy: &FirewallPolicy) -> BTreeSet<UfwRule> {
 /// IP family. Either line counts as the rule.
 fn parse_tuple(tuple: &str) -> Option<(UfwRule, Option<&str>)> {
     let fields: Vec<_> = tuple.split_whitespace().collect();
-    let ["allow", "tcp", ports, "0.0.0.0/0" | "::/0", "any", from, "in", rest @ ..] = fields.as_slice()
+    let ["allow", protocol, ports, "0.0.0.0/0" | "::/0", "any", from, "in", rest @ ..] = fields.as_slice()
     else {
         return None;
     };
+    let protocol = ["tcp", "udp"].into_iter().find(|known| known == protocol)?;
     let ports = ports.split(',').map(str::parse).collect::<Result<_, _>>().ok()?;
     let from = match *from {
         "0.0.0.0/0" | "::/0" => None,
         net => Some(net.parse().ok().or_else(|| Some(net.parse::<IpAddr>().ok()?.into()))?),
     };
     let comment = rest.first().and_then(|word| word.strip_prefix("comment="));
-    Some((UfwRule { ports, from }, comment))
+    Some((UfwRule { protocol, ports, from }, comment))
 }
 
 #[cfg(test)]
@@ -148,7 +160,7 @@ mod tests {
 ";
 
     fn rule(ports: &[u16], from: &str) -> UfwRule {
-        UfwRule { ports: ports.iter().copied().collect(), from: from.parse().ok() }
+        UfwRule { protocol: "tcp", ports: ports.iter().copied().collect(), from: from.parse().ok() }
     }
 
     #[test]
@@ -176,6 +188,22 @@ mod tests {
             assert_eq!(added(8081, from), BTreeSet::from([rule(&[8081], expected)]));
         }
         assert_eq!(added(6222, "any"), BTreeSet::new());
+    }
+
+    #[test]
+    fn ufw_opens_the_udp_port_of_the_tunnel_to_each_peer_and_recognizes_that_rule() {
+        let settings = settings("");
+        let plain = FirewallPolicy::for_node(&settings, Some(&registry(&[("n", "fd00::7")])), None);
+        let tunnelled = plain.clone().with_tunnel(&settings, Some(crate::node::TunnelMode::Required));
+        let added = &desired_rules(&tunnelled) - &desired_rules(&plain);
+
+        let commands = UfwRules::default().plan(&added).commands(TAG);
+        assert_eq!(
+            commands.concat().join(" "),
+            "allow proto udp from fd00::7/128 to any port 6222 comment forest_agent_ab"
+        );
+        let file = "### tuple ### allow udp 6222 ::/0 any fd00::7 in comment=666f726573745f6167656e745f6162";
+        assert_eq!(UfwRules::parse(file, TAG).managed, added);
     }
 
     #[test]

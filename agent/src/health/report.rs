@@ -11,7 +11,7 @@ use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_core::health::{
     EngineCrashReport, EngineProcessStatusReport, HealthCheckName, HealthChecks, HealthReport,
     InformationalHealthNotice, NimsforestRole, OtherWarning, PeerConnectivityReport,
-    ReportedHealthCheckResult, RunningBinaries,
+    ReportedHealthCheckResult, RunningBinaries, TunnelState,
 };
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -94,7 +94,9 @@ pub fn build_report(
         server_config: cluster.server_config,
         gate: node_status.gate.borrow().as_ref().map(|record| record.state()),
         binaries: build_binaries(node_status),
-        routes_encrypted: node_status.engine.properties.secures_routes,
+        routes_encrypted: node_status.engine.properties.secures_routes
+            || node_status.network.tunnel_state() == Some(TunnelState::Active),
+        tunnel: node_status.network.tunnel.as_ref().and_then(|tunnel| tunnel.report.clone()),
         leader: cluster.leader.clone(),
         founder: cluster.is_founder,
         witness: cluster.runs_witness,
@@ -135,15 +137,14 @@ fn build_binaries(node_status: &NodeStatus) -> RunningBinaries {
     }
 }
 
+/// Only a hand-made forest gets this note. In any other, plain routes are a problem that the diagnosis reports.
 fn build_notes(node_status: &NodeStatus) -> Vec<InformationalHealthNotice> {
-    let engine = node_status.engine.properties;
-    if engine.secures_routes || node_status.cluster.peer_ips.is_empty() {
+    let is_hand_made = node_status.cluster.signed_document.as_ref().is_none_or(AcceptedDocument::is_open);
+    let is_plain = node_status.network.tunnel_state() == Some(TunnelState::Preparing);
+    if !is_hand_made || !is_plain || node_status.cluster.peer_ips.is_empty() {
         return Vec::new();
     }
-    let output = format!(
-        "the routes to other nodes are not encrypted; {} does not support TLS, so only the firewall protects them",
-        engine.display_name
-    );
+    let output = "the routes to other nodes are not encrypted".to_owned();
     vec![InformationalHealthNotice { reason: Reason::RoutesUnencrypted.into(), output }]
 }
 
@@ -182,6 +183,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     // The digest of a published binary identifies its version.
     report.binaries = RunningBinaries::default();
     report.local_users = None;
+    report.tunnel = None;
     report.verification = None;
     report.acme = None;
     report.notifications = None;

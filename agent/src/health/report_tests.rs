@@ -334,20 +334,21 @@ fn health_report_gives_untrusted_callers_the_redacted_version_of_an_error_messag
 }
 
 #[test]
-fn health_report_notes_unencrypted_cluster_routes_for_nats_server_and_nimsforest() {
+fn routes_of_nimsforest_count_as_encrypted_only_in_an_active_tunnel() {
+    use forest_core::health::{TunnelReport, TunnelState};
+
     let now = Instant::now();
-    let nats_server = NatsServerEngine.properties();
-    let nimsforest = NimsforestEngine.properties();
-    let cases = [(nats_server, None), (nimsforest, Some("only the firewall protects them"))];
-    for (engine, expected) in cases {
-        let mut node_status = healthy_node_status(now);
-        node_status.engine.properties = engine;
-        let notes = build_report(&node_status, HttpCallerTrustLevel::Trusted, now, wall_clock()).notes;
-        assert_eq!(notes.len(), usize::from(expected.is_some()), "{}: {notes:?}", engine.name);
-        if let Some(cause) = expected {
-            assert_eq!(notes[0].reason.known(), Some(Reason::RoutesUnencrypted));
-            assert!(notes[0].output.contains(cause), "{notes:?}");
-        }
+    let mut node_status = healthy_node_status(now);
+    node_status.engine.properties = NimsforestEngine.properties();
+    for (state, expected) in [
+        (TunnelState::Off, (false, 0)),
+        (TunnelState::Preparing, (false, 1)),
+        (TunnelState::Active, (true, 0)),
+    ] {
+        let report = Some(TunnelReport { state, port: 6222, connected: Vec::new(), error: None });
+        node_status.network.tunnel = Some(crate::node::ObservedTunnel { report, ..Default::default() });
+        let report = build_report(&node_status, HttpCallerTrustLevel::Trusted, now, wall_clock());
+        assert_eq!((report.routes_encrypted, report.notes.len()), expected, "{state:?}");
     }
 }
 

@@ -23,6 +23,7 @@ mod probe_result;
 mod share;
 mod status;
 mod step_stats;
+mod tunnel;
 
 pub use backup::{BackupHistory, ScheduledBackupStatus};
 pub use child_process::{
@@ -47,3 +48,4 @@ pub use status::{
     EngineStatus, HealthCheckMeasurement, HealthCheckResult, NodeStatus, PeerOutage, PeerReachabilityResult,
 };
 pub use step_stats::ReconcileStatsByStep;
+pub use tunnel::{ObservedTunnel, TUNNEL_DEVICE, TunnelMode, may_use_tunnel};

@@ -9,6 +9,8 @@ use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersRepo
 use forest_core::signed_document::SignedDocumentVersion;
 use tokio::sync::watch;
 
+use crate::node::ObservedTunnel;
+
 /// How peers and clients reach this node.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedNetwork {
@@ -25,6 +27,8 @@ pub struct ObservedNetwork {
     pub local_users: Option<LocalUsersReport>,
     /// The reason why no server may start: the firewall is managed, but does not filter the forest's ports.
     pub firewall_start_blocker: Option<Fault>,
+    /// The tunnel for NimsForest's routes, or `None` if the node needs none.
+    pub tunnel: Option<ObservedTunnel>,
     /// The version of the signed document whose certificates and pins all running servers have loaded.
     pub certificates_document: Option<SignedDocumentVersion>,
     /// The version of the signed document whose members the firewall admits. It is also set if that is not managed.

@@ -18,7 +18,7 @@ use crate::node::nimsforest::ObservedNimsforest;
 use crate::node::{
     AcceptedDocument, LaunchComparison, NodeAddresses, NodeHealthProbeResult, ObservedChildProcess,
     ObservedCluster, ObservedClusterRecord, ObservedEngine, ObservedNetwork, ObservedRegistry, ObservedShare,
-    SystemAccountEndpoint,
+    ObservedTunnel, SystemAccountEndpoint,
 };
 use crate::servers::engine::EngineProperties;
 
@@ -69,7 +69,7 @@ pub struct VanishedStore {
 #[derive(Debug, Clone, Default)]
 pub struct ObservedClusterMember {
     pub addresses: Option<NodeAddresses>,
-    pub firewall_start_blocker: Option<Fault>,
+    pub start_blocker: Option<Fault>,
     pub full_disk: Option<Fault>,
     pub share: ObservedShare,
     pub engine: ObservedEngine,
@@ -142,6 +142,8 @@ pub enum ObservedStateUpdate {
     LocalUsers(Option<LocalUsersReport>),
     /// The reason why no server may start, or `None` if the forest's ports are filtered or the firewall is not managed.
     FirewallStartBlocker(Option<Fault>),
+    /// The state of the tunnel, or `None` if the node needs none.
+    Tunnel(Option<ObservedTunnel>),
     /// Endpoint for external clients.
     Ingress(Option<IngressServerReport>),
     /// Details of this node's certificate.
@@ -168,7 +170,7 @@ impl ObservedNodeState {
     pub fn cluster_member(&self) -> ObservedClusterMember {
         ObservedClusterMember {
             addresses: self.network.addresses.clone(),
-            firewall_start_blocker: self.network.firewall_start_blocker.clone(),
+            start_blocker: self.network.start_blocker(),
             full_disk: self.full_disk.clone(),
             share: self.share.clone(),
             engine: self.engine,
@@ -187,12 +189,15 @@ impl ObservedNodeState {
         self.cluster.merge_probe(probe, &self.share) || has_port_changed
     }
 
-    /// Returns the version of the signed document if the servers and the firewall enforce it, also after a reboot.
+    /// Returns the version of the signed document if the servers, the firewall and the tunnel enforce it, also after a reboot.
     #[must_use]
     pub fn applied_document(&self) -> Option<SignedDocumentVersion> {
         let version = self.share.admitted().filter(|document| document.is_cached)?.content().version();
         let applied = [&self.network.certificates_document, &self.network.firewall_document];
-        let is_applied = applied.iter().all(|applied| applied.as_ref() == Some(&version));
+        let is_applied = applied
+            .into_iter()
+            .chain(self.network.tunnel.as_ref().map(|tunnel| &tunnel.document))
+            .all(|applied| applied.as_ref() == Some(&version));
         if is_applied { Some(version) } else { None }
     }
 
@@ -261,6 +266,7 @@ impl ObservedNodeState {
             ObservedStateUpdate::LocalUsers(report) => self.network.local_users = report,
             ObservedStateUpdate::FirewallRules(count) => self.network.firewall_rules = count,
             ObservedStateUpdate::FirewallStartBlocker(fault) => self.network.firewall_start_blocker = fault,
+            ObservedStateUpdate::Tunnel(tunnel) => self.network.tunnel = tunnel,
             ObservedStateUpdate::Ingress(ingress) => self.network.ingress_endpoint = ingress,
             ObservedStateUpdate::Certificate(certificate) => self.network.certificate = certificate,
             ObservedStateUpdate::ChainAndKey(pem) => self.network.chain_and_key = Some(pem),

@@ -17,8 +17,9 @@ use tokio::io::unix::AsyncFd;
 
 use crate::firewall::RULE_TAG_PREFIX;
 
-/// `RTMGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV6_IFADDR` and `_IPV6_ROUTE` in `linux/rtnetlink.h`.
-const NETWORK_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400;
+/// `RTMGRP_LINK`, `_IPV4_IFADDR`, `_IPV4_ROUTE`, `_IPV4_RULE`, `_IPV6_IFADDR` and `_IPV6_ROUTE` in `linux/rtnetlink.h`,
+/// and the bit of `RTNLGRP_IPV6_RULE`.
+const NETWORK_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x80 | 0x100 | 0x400 | 0x4_0000;
 /// The bit of `NFNLGRP_NFTABLES` in `linux/netfilter/nfnetlink.h`.
 const NFTABLES_GROUP: u32 = 0x40;
 /// The upper bound of `NLMSG_GOODSIZE`, up to which nftables packs its notifications into one datagram.

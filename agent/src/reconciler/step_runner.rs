@@ -116,9 +116,17 @@ impl ReconcileStepRunner {
     }
 
     /// Renews the results of the steps without a pass, because their inputs are known to be unchanged. A running ingress
-    /// server is still checked, because only its step probes it.
+    /// server is still checked, because only its step probes it. So is a tunnel that morpheus may be waiting for, because no
+    /// event announces a handshake.
     pub(super) fn confirm_unchanged(&mut self, observed: &ObservedNodeState) {
-        let check_from = observed.ingress.pid.map(|_| ReconcileStepName::Ingress);
+        let awaits_tunnel = observed.network.tunnel_state()
+            == Some(forest_core::health::TunnelState::Preparing)
+            && observed.share.document.as_ref().is_some_and(|document| !document.is_open());
+        let check_from = if awaits_tunnel {
+            Some(ReconcileStepName::Tunnel)
+        } else {
+            observed.ingress.pid.map(|_| ReconcileStepName::Ingress)
+        };
         self.advance(ReconcileEvent::InputsUnchanged { check_from }, observed);
     }
 

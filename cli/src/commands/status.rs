@@ -290,6 +290,10 @@ fn connection_summary(state: &ForestState<'_>) -> Option<String> {
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.
 /// Returns `None` if no node does, or if one of them reports no certificate.
 fn encryption_summary(state: &ForestState<'_>) -> Option<String> {
+    if state.reports().any(|report| report.tunnel.is_some()) {
+        let is_encrypted = state.reports().all(|report| report.routes_encrypted);
+        return is_encrypted.then(|| "routes encrypted: WireGuard".to_owned());
+    }
     let encrypting = state.reports().filter(|report| report.routes_encrypted);
     let certificates: Option<Vec<_>> = encrypting.map(|report| report.certificate.as_ref()).collect();
     let earliest = certificates?.into_iter().min_by_key(|certificate| certificate.not_after.clone())?;

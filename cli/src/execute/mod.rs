@@ -49,6 +49,7 @@ mod ssh_keys;
 mod start_nodes;
 pub(crate) mod task;
 pub mod teardown;
+mod tunnel;
 mod unused_binaries;
 
 use std::rc::Rc;
@@ -312,6 +313,7 @@ impl<'a> Executor<'a> {
                     .await;
             }
             Operation::MoveShare(share_move) => share::move_share(self, share_move, progress).await?,
+            Operation::EncryptRoutes => tunnel::encrypt_routes(self, progress).await?,
             Operation::AwaitRecovery => recovery::await_recovery(self, progress).await?,
         }
 

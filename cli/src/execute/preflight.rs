@@ -26,6 +26,7 @@ use crate::machines::MachineQuote;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, render_machine_installs};
 use crate::plan::logins::NeededLogins;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedServerOrder};
+use crate::plan::tunnel::tunnel_obstacle_error;
 use crate::plan::{NodeChange, NodeStart, Operation, Plan, RollingChange, SettingsChange, limits};
 use crate::record::deployment::{self, SignedBinaries};
 use crate::sanitize;
@@ -56,7 +57,9 @@ pub(crate) async fn preflight(
     }
 
     if !started.is_empty() {
-        describe_machines(order_machines(executor, document, &started, registry).await?, summary);
+        let quote = order_machines(executor, document, &started, registry).await?;
+        require_tunnel_support(quote, document)?;
+        describe_machines(quote, summary);
     }
     require_public_addresses(&executor.document, document)?;
 
@@ -96,6 +99,7 @@ pub(crate) async fn preflight(
             | Operation::MoveShare(_)
             | Operation::ResolveFork
             | Operation::CleanUp(_)
+            | Operation::EncryptRoutes
             | Operation::AwaitRecovery => {}
         }
 
@@ -278,8 +282,25 @@ fn updates_firewall(operation: &Operation) -> bool {
 fn may_add_firewall_rules(operation: &Operation) -> bool {
     matches!(
         operation,
-        Operation::StartNodes(_) | Operation::ApplySettings(SettingsChange { changes_ports: true, .. })
+        Operation::StartNodes(_)
+            | Operation::EncryptRoutes
+            | Operation::ApplySettings(SettingsChange { changes_ports: true, .. })
     )
+}
+
+/// Fails if a new node needs the tunnel, and its machine cannot run it.
+fn require_tunnel_support(quote: &MachineQuote, target: &ForestDocument) -> Result<(), CliError> {
+    if !target.requires_tunnel || target.membership.members.len() < 2 {
+        return Ok(());
+    }
+    for install in &quote.installs {
+        if let Some(obstacle) = &install.tunnel_obstacle
+            && target.membership.state_of(&install.node_id) == Some(MemberState::Joining)
+        {
+            return Err(tunnel_obstacle_error(&install.destination, obstacle));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a machine lacks a store that the plan counts on. It may have been unreachable when it was inspected.

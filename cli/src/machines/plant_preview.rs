@@ -22,6 +22,9 @@ pub struct PlannedMachineInstall {
     pub store: PlannedStoreUse,
     /// The agent.yaml that would be written, or `null` if the machine would keep its own.
     pub agent_yaml: Option<String>,
+    /// Why the machine cannot run the tunnel for NimsForest's routes.
+    #[serde(skip)]
+    pub tunnel_obstacle: Option<String>,
 }
 
 /// The use that a node makes of the contents of its machine's data directory.

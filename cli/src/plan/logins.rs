@@ -34,7 +34,8 @@ impl Operation {
             | Self::DeliverDocument { .. }
             | Self::ResolveFork
             | Self::CleanUp(_)
-            | Self::AwaitRecovery => NeededLogins::None,
+            | Self::EncryptRoutes
+| Self::AwaitRecovery => NeededLogins::None,
         }
     }
 }

@@ -43,6 +43,7 @@ pub(crate) mod task;
 mod task_planning;
 #[cfg(test)]
 pub(crate) mod tests;
+pub(crate) mod tunnel;
 
 use forest_basics::id::NodeId;
 use forest_core::signed_document::ForestDocument;
@@ -128,6 +129,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.move_share()?;
     planner.check_majority()?;
 
+    planner.encrypt_routes()?;
     planner.check_webhooks()?;
     planner.warn_of_missing_model();
     planner.note_silent_nodes();

@@ -44,6 +44,9 @@ pub(crate) enum Operation {
     /// Waits until all nodes run and their replicas have caught up.
     #[serde(skip)]
     AwaitRecovery,
+    /// Signs that NimsForest's routes must use the tunnel, once all nodes have shaken hands.
+    #[serde(skip)]
+    EncryptRoutes,
 }
 
 /// What a change of the users and settings affects.
@@ -154,7 +157,8 @@ impl Operation {
             | Self::ResolveFork
             | Self::MoveShare(_)
             | Self::CleanUp(_)
-            | Self::AwaitRecovery => false,
+            | Self::AwaitRecovery
+            | Self::EncryptRoutes => false,
         }
     }
 
@@ -195,6 +199,7 @@ impl Operation {
             Self::ResolveFork => "resolving the fork of the signed document".to_owned(),
             Self::MoveShare(_) => "moving the share".to_owned(),
             Self::CleanUp(_) => "deleting leftovers".to_owned(),
+            Self::EncryptRoutes => "encrypting the routes".to_owned(),
             Self::AwaitRecovery => "waiting for the nodes to recover".to_owned(),
         }
     }

@@ -58,6 +58,7 @@ impl Target {
         spec.clients.certificate = spec.clients.certificate.map(|files| files.without_directories());
         spec.engine = EngineSpec { version: stored.engine.version, ..spec.engine.without_local_inputs() };
         self.document.supplied_certificate = certificate;
+        self.document.requires_tunnel &= !spec.engine.declines_tunnel();
         let ForestSpec { nodes, machines, jetstream, server, .. } = stored;
         self.document.set_spec(ForestSpec { nodes, machines, jetstream, server, ..spec });
         self.applies_settings = true;

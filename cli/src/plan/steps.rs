@@ -90,7 +90,10 @@ impl Plan {
             self.operations.first(),
             Some(Operation::MoveShare(ShareMove { precedes_target: true, .. }))
         );
-        let mut steps: Vec<_> = self.operations.iter().map(ExecutionStep::Run).collect();
+        // The switch to the tunnel comes last, so that its failure skips nothing.
+        let (last, operations): (Vec<_>, Vec<_>) =
+            self.operations.iter().partition(|operation| **operation == Operation::EncryptRoutes);
+        let mut steps: Vec<_> = operations.into_iter().map(ExecutionStep::Run).collect();
         steps.insert(usize::from(moves_share_first), ExecutionStep::SignTarget);
         if self.requests_certificates(current) && current.admitted_nodes().next().is_some() {
             steps.insert(usize::from(moves_share_first), ExecutionStep::PrepareValidation);
@@ -107,6 +110,7 @@ impl Plan {
                 steps.push(step);
             }
         }
+        steps.extend(last.into_iter().map(ExecutionStep::Run));
         steps
     }
 

@@ -109,6 +109,7 @@ impl Target {
             | Operation::CleanUp(_)
             | Operation::MoveShare(_)
             | Operation::ResolveFork
+            | Operation::EncryptRoutes
             | Operation::AwaitRecovery => true,
         }
     }
@@ -139,6 +140,7 @@ impl Target {
             | Operation::CleanUp(_)
             | Operation::MoveShare(_)
             | Operation::ResolveFork
+            | Operation::EncryptRoutes
             | Operation::AwaitRecovery => {}
         }
     }
@@ -252,6 +254,7 @@ impl Target {
             | Operation::CleanUp(_)
             | Operation::MoveShare(_)
             | Operation::ResolveFork
+            | Operation::EncryptRoutes
             | Operation::AwaitRecovery => {}
         }
         Ok(())

@@ -712,7 +712,7 @@ reasons! {
     section "Peers";
     /// A peer's cluster port is unreachable.
     PeerUnreachable = "peer_unreachable",
-        "check that the peer is running and that its firewall allows inbound TCP 6222";
+        "check that the peer is running and that its firewall allows inbound TCP 6222, and with NimsForest UDP 6222 too";
     /// A peer blocks this node, because its connections arrive from an address that is not in its registry
     /// entry.
     PeerSourceMismatch = "peer_source_mismatch",
@@ -728,11 +728,10 @@ reasons! {
     ClockSkew = "clock_skew",
         "compare `date -u` on the machines, and run `sudo timedatectl set-ntp true` where it is wrong; the nodes \
          then recover automatically";
-    /// The routes between the nodes' servers are not encrypted. This is a note in /health, and no check warns
-    /// about it.
+    /// NimsForest's routes do not use the tunnel yet. In a hand-made forest this is a note in /health.
     RoutesUnencrypted = "routes_unencrypted",
-        "a forest that runs NimsForest cannot use TLS on routes: connect the nodes \
-         over WireGuard, or plant a new forest with nats-server and move the streams to it";
+        "run `morpheus upgrade FOREST --bundled-agent`, or in a hand-made forest set engine.encrypt_routes to true in each \
+         agent.yaml";
     /// Some of this forest's registry entries are ignored, because they are invalid or exceed the maximum
     /// number of peers.
     PeersIgnored = "peers_ignored",
@@ -758,6 +757,15 @@ reasons! {
         "set firewall.manage to true in agent.yaml, or remove clients.local_users from the spec";
     /// nft or ufw failed for another reason.
     FirewallFailed = "firewall_failed", "fix the reported error; the agent retries automatically";
+
+    section "Tunnel";
+    /// The WireGuard device, its peers or its routing rules differ from the desired ones.
+    TunnelDrifted = "tunnel_drifted", "wait for the agent to update the tunnel";
+    /// This machine cannot run the tunnel, because it lacks WireGuard's kernel module or tools, or is behind NAT.
+    TunnelUnavailable = "tunnel_unavailable",
+        "fix that, or set engine.encrypt_routes to false if the network between the machines is encrypted already";
+    /// Two nodes have no recent WireGuard handshake.
+    TunnelNoHandshake = "tunnel_no_handshake", "open UDP 6222 between the nodes, in every firewall on the way";
 
     section "Commands";
     /// The command line is invalid.

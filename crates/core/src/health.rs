@@ -12,6 +12,7 @@ mod monitoring;
 mod roles;
 mod schema;
 mod step;
+mod tunnel;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,6 +42,7 @@ pub use monitoring::{
 };
 pub use roles::role_labels;
 pub use step::{AgentStep, ReconcileStepName};
+pub use tunnel::{TunnelReport, TunnelState};
 
 /// The media type of the health endpoint's response.
 pub const CONTENT_TYPE: &str = "application/health+json";
@@ -130,8 +132,11 @@ pub struct HealthReport {
     /// The digests of the binaries that the node runs.
     #[serde(default)]
     pub binaries: RunningBinaries,
-    /// Whether the server's routes use TLS.
+    /// Whether the server's routes use TLS or the tunnel.
     pub routes_encrypted: bool,
+    /// The tunnel for NimsForest's routes. It is absent with nats-server, in a local forest, and for untrusted callers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tunnel: Option<TunnelReport>,
     /// The meta leader according to this node's server, or `null` if there is none.
     pub leader: Option<String>,
     /// Whether this node is the founder, which bootstrapped the forest.

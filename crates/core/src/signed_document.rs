@@ -75,6 +75,8 @@ const SIGNATURE_CONTEXT: &str = "forest signed document 1\n";
 /// The only keys of a file's root object. No signature covers any other, so a client of the share could use one to make
 /// the copies that readers keep too large or too deeply nested to read back, and then replay an older document.
 const FILE_KEYS: [&str; 3] = ["signer", "signature", "document"];
+/// The format of a document that requires the tunnel. A morpheus that does not know it would close the tunnel's port.
+const TUNNEL_FORMAT: u64 = 2;
 
 /// Returns the paths of a forest's signed document, relative to the registry's directory.
 #[must_use]
@@ -144,6 +146,9 @@ pub struct ForestDocument {
     pub membership: Membership,
     /// The location of the built-in share, or `None` if the share is external.
     pub share: Option<ShareLocation>,
+    /// Whether NimsForest's routes must go through the tunnel. It is set for a new forest, and for an existing one once
+    /// all of its nodes have shaken hands.
+    pub requires_tunnel: bool,
     /// The records of the unfinished and the most recent operations, the oldest first.
     pub operations: Vec<OperationRecord>,
     /// The secrets of the spec's server options, and the nodes that are trying other options.
@@ -187,6 +192,7 @@ impl ForestDocument {
             counter: 1,
             membership: Membership::default(),
             share: None,
+            requires_tunnel: false,
             operations: Vec::new(),
             operators: vec![operator],
             former_operators: Vec::new(),
@@ -332,6 +338,7 @@ impl ForestDocument {
 
         known
             .into_iter()
+            .chain(self.requires_tunnel.then_some(("requires_tunnel", json!(true))))
             .map(|(key, value)| (key.to_owned(), value))
             .chain(self.unknown_keys.clone())
             .collect()
@@ -370,6 +377,7 @@ impl ForestDocument {
             spec: serde_json::from_value(take("spec")?).ok()?,
             membership: serde_json::from_value(take("membership")?).ok()?,
             share: serde_json::from_value(take("share").unwrap_or_default()).ok()?,
+            requires_tunnel: take("requires_tunnel").unwrap_or(json!(false)).as_bool()?,
             operations: serde_json::from_value(take("operations").unwrap_or(json!([]))).ok()?,
             user_credentials: serde_json::from_value(take("user_credentials")?).ok()?,
             retired_passwords: serde_json::from_value(take("retired_passwords").unwrap_or(json!([]))).ok()?,
@@ -619,7 +627,7 @@ impl TrustedDocument {
     /// # Errors
     /// Fails if the content is invalid or has another format.
     pub fn from_own_copy(file: SignedForestDocument) -> Result<Self, DocumentRejection> {
-        if let Some(version) = file.part(format_version::KEY) {
+        if let Some(version) = file.part(format_version::KEY).filter(|version| **version != TUNNEL_FORMAT) {
             format_version::check(&version.to_string()).map_err(|_| DocumentRejection::UnknownFormat)?;
         }
         let public = file.part("public").and_then(Value::as_object).cloned();

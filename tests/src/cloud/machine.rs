@@ -22,6 +22,10 @@ const COPIED_ETC_ENTRIES: [&str; 6] = ["passwd", "group", "nsswitch.conf", "host
 /// The directory of the scripts that cloud-init runs at every boot.
 const PER_BOOT_SCRIPTS_DIR: &str = "/var/lib/cloud/scripts/per-boot/";
 
+/// The shell command that supplies the tunnel's device on a kernel without WireGuard. The agent adopts it.
+pub(crate) const SUPPLY_WIREGUARD: &str =
+    "[ -d /sys/module/wireguard ] || wireguard-go forest0 >/dev/null 2>&1\n";
+
 /// The parts of cloud-init user data that a simulated machine executes.
 #[derive(Deserialize)]
 struct CloudInitUserData {
@@ -71,7 +75,7 @@ impl SimulatedMachine {
             machine.write_file(&file);
         }
         let share = format!("mount --bind {} /mnt/forest\n", share.display());
-        let script = machine.bind_mount_script() + &share + &run_scripts;
+        let script = machine.bind_mount_script() + &share + SUPPLY_WIREGUARD + &run_scripts;
         // A real machine already trusts the CA of the Storage Box's certificate.
         let variables = [("CURL_CA_BUNDLE", certificate.as_os_str())];
         machine.start(namespace, &["--mount"], &script, &variables);

@@ -9,7 +9,7 @@
 mod caching_resolver;
 pub mod cli_host;
 mod fake_agent;
-mod machine;
+pub(crate) mod machine;
 mod tunnel;
 
 use std::collections::BTreeMap;

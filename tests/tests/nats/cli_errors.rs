@@ -154,6 +154,7 @@ fn agent_check_command_reports_on_every_startup_step_and_creates_no_files() {
             "cluster_record",
             "registry",
             "firewall",
+            "tunnel",
             "certificates",
             "leave",
             "witness",

@@ -26,6 +26,8 @@ const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "tcsh",
     "ufw",
     "util-linux",
+    "wireguard-go",
+    "wireguard-tools",
     "xfsprogs",
 ];
 const WEBDAV_SERVER_PACKAGES: &[&str] =

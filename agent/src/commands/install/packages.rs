@@ -1,4 +1,4 @@
-//! Installs the distribution's nftables package if `nft` is missing, as it is on minimal cloud images.
+//! Installs the distribution's packages of the tools that minimal cloud images lack.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,37 +13,41 @@ use crate::commands::output::print_diagnostic;
 const SYSTEMD_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Time after which no further attempt starts. On a new machine, unattended upgrades may hold the package manager's
 /// lock for minutes.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(180);
+const FIRST_INSTALL_TIMEOUT: Duration = Duration::from_secs(180);
+/// The same time on a machine that has a node already. A machine without a mirror must not hold up every upgrade.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The supported package managers, each with the arguments that install nftables without a prompt.
+/// The supported package managers, each with the arguments that install a package without a prompt.
 const PACKAGE_MANAGERS: [(&str, &[&str]); 3] = [
-    ("apt-get", &["install", "--yes", "--no-install-recommends", "nftables"]),
-    ("dnf", &["install", "--assumeyes", "nftables"]),
-    ("zypper", &["--non-interactive", "install", "nftables"]),
+    ("apt-get", &["install", "--yes", "--no-install-recommends"]),
+    ("dnf", &["install", "--assumeyes"]),
+    ("zypper", &["--non-interactive", "install"]),
 ];
 
-/// Installs nftables unless the agent's unit would find `nft`.
+/// Installs `package` unless the agent's unit would find its program `tool`.
 ///
 /// # Errors
 /// Fails if there is no supported package manager, or if it keeps failing.
-pub(super) async fn install_if_missing() -> anyhow::Result<()> {
-    if find_program("nft").is_some() {
+pub(super) async fn install_if_missing(tool: &str, package: &str) -> anyhow::Result<()> {
+    if find_program(tool).is_some() {
         return Ok(());
     }
     let (program, args) = PACKAGE_MANAGERS
         .into_iter()
         .find_map(|(name, args)| Some((find_program(name)?, args)))
         .context("this machine has none of apt-get, dnf and zypper")?;
-    print_diagnostic(&format!("nft is missing; installing nftables with {}", program.display()));
+    print_diagnostic(&format!("{tool} is missing; installing {package} with {}", program.display()));
     let install = || {
         if program.ends_with("apt-get") {
             // A new image has no package lists. One broken source fails the update, but not the installation.
             let _ = run(&program, &["update"]);
         }
-        std::future::ready(run(&program, args))
+        std::future::ready(run(&program, &[args, &[package]].concat()))
     };
-    Poller::new(INSTALL_TIMEOUT, RETRY_INTERVAL).until(install).await
+    let is_upgrade = Path::new(super::UNIT_DIR).join(super::UNIT_NAME).exists();
+    let timeout = if is_upgrade { UPGRADE_TIMEOUT } else { FIRST_INSTALL_TIMEOUT };
+    Poller::new(timeout, RETRY_INTERVAL).until(install).await
 }
 
 fn find_program(name: &str) -> Option<PathBuf> {

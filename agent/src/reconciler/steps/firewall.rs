@@ -21,7 +21,7 @@ use crate::firewall::tools::FirewallSystemOperations;
 use crate::host::blocking::run_blocking;
 use crate::host::instance::instance_digest;
 use crate::nimsforest::stale_routes::close_routes;
-use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate};
+use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate, TunnelMode};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
@@ -60,7 +60,8 @@ impl FirewallReconcileStep {
 
         let registry = share.registry.as_ref().map(|last_read| &last_read.registry);
         let policy = FirewallPolicy::for_node(&self.settings, registry, network.client_port)
-            .with_route_address(&self.settings, network.addresses.as_ref());
+            .with_route_address(&self.settings, network.addresses.as_ref())
+            .with_tunnel(&self.settings, TunnelMode::of(&self.settings, network, share));
 
         let monitoring_from = share.trusted.as_ref().map_or(&[][..], |last_read| &last_read.monitoring_from);
         let policy = policy.with_signed_monitoring_networks(&self.settings, monitoring_from);

@@ -162,7 +162,7 @@ impl IngressServerReconcileStep {
             return Err(ingress_fault("the external listener starts once the stream RIVER is available")
                 .with_remedy("wait for the active node to create it, and check `morpheus status FOREST`"));
         }
-        if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.ingress.pid) {
+        if let (Some(fault), None) = (&observed.start_blocker, observed.ingress.pid) {
             return Err(fault.clone());
         }
         let (Some(_), Some(addresses)) = (last_read.record.record(), observed.addresses.clone()) else {
@@ -422,7 +422,7 @@ fn decide_run(child: ObservedChildProcess, is_configured: bool, count: usize) ->
 /// The part of the observed state that the ingress step reads.
 #[derive(Clone)]
 pub struct IngressStepInputs {
-    firewall_start_blocker: Option<Fault>,
+    start_blocker: Option<Fault>,
     addresses: Option<NodeAddresses>,
     share: ObservedShare,
     ingress: ObservedChildProcess,
@@ -436,7 +436,7 @@ impl ReconcileStep for IngressServerReconcileStep {
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
         IngressStepInputs {
-            firewall_start_blocker: observed.network.firewall_start_blocker.clone(),
+            start_blocker: observed.network.start_blocker(),
             addresses: observed.network.addresses.clone(),
             share: observed.share.clone(),
             ingress: observed.ingress,

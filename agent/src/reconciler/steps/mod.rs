@@ -4,7 +4,7 @@
 //! A check writes nothing itself, but may return a function that persists state afterwards. An apply is idempotent.
 //! Each step receives a copy of only the part of the observed state that it declares as [`ReconcileStep::Inputs`].
 //!
-//! A new signed document starts `firewall` and `certificates` at once, beside any pass. `certificates` alone writes the
+//! A new signed document starts `firewall`, `tunnel` and `certificates` at once, beside any pass. `certificates` alone writes the
 //! servers' TLS files and pins. The other steps stage a configuration until the server loads it, so an option that needs a
 //! restart never keeps a server from reloading its pins.
 
@@ -23,6 +23,7 @@ mod registry;
 mod share;
 mod step;
 mod tls_ports;
+mod tunnel;
 mod witness;
 
 use std::ffi::OsStr;
@@ -39,6 +40,7 @@ use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::node::DesiredRunSender;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::share::{ClusterRecordStore, RegistryCache, ShareClient, ShareDirectory, SignedDocumentStore};
+use crate::tunnel::TunnelSystem;
 
 pub use address::{AddressChoice, NodeAddressSelectionStep};
 pub use binaries::BinaryDownloadStep;
@@ -115,8 +117,9 @@ pub fn build_steps(
     let engine = EngineReconcileStep::new(&share_client, standby_binary, supervisor_tx, versions, restarts);
     let ingress = IngressServerReconcileStep::new(&share_client, auxiliary_binary, supervisor_tx, versions);
     let leave = NodeLeaveReconcileStep::new(&share_client, context.zip(streams));
-    let firewall =
-        FirewallReconcileStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
+    let tools = Arc::new(SystemFirewallTools::new(search_path));
+    let firewall = FirewallReconcileStep::new(Arc::clone(settings), tools.clone());
+    let tunnel = tunnel::TunnelReconcileStep::new(Arc::clone(settings), TunnelSystem::new(tools));
 
     let forest = settings.forest.clone();
     let node = settings.node.clone();
@@ -139,6 +142,7 @@ pub fn build_steps(
             }),
         ),
         (ReconcileStepName::Firewall, Arc::new(firewall)),
+        (ReconcileStepName::Tunnel, Arc::new(tunnel)),
         (
             ReconcileStepName::Certificates,
             Arc::new(certificates::CertificatesReconcileStep::new(Arc::clone(settings))),

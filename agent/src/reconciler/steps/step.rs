@@ -24,6 +24,7 @@ pub fn dependencies_of(step: ReconcileStepName) -> &'static [ReconcileStepName] 
         | Step::Binaries
         | Step::Document
         | Step::Firewall
+        | Step::Tunnel
         | Step::Certificates
         | Step::TlsPorts
         | Step::Leave => &[],

@@ -113,7 +113,7 @@ impl QuorumWitnessReconcileStep {
         let membership = MembershipPlanWithInputs::collect(&self.settings, observed)?;
         let plan = &membership.plan.witness;
         if let QuorumWitnessPlan::Run(assignment) = plan {
-            if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.witness.pid) {
+            if let (Some(fault), None) = (&observed.start_blocker, observed.witness.pid) {
                 return Err(fault.clone());
             }
             actual.run_state = self.actual_run_state(&membership, observed, assignment)?;

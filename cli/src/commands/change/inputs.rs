@@ -36,6 +36,7 @@ use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::ssh::revocation::inherit_revoked_machines;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlannedChange};
+use crate::plan::tunnel::wants_tunnel;
 use crate::plan::{BinaryRoles, engine_files};
 use crate::record::deployment;
 use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
@@ -166,6 +167,9 @@ impl<'a> Change<'a> {
         self.require_no_rollout(&spec.name, &config)?;
         self.target.document.commit_server_config(&config);
 
+        if self.executor.is_new {
+            self.target.document.requires_tunnel = wants_tunnel(&spec, Some(engine.kind));
+        }
         self.target.set_settings(spec, certificate, &self.observed)?;
         // A forest is recreated as it was, whatever this machine's variables are.
         if inputs.lost.is_none() {

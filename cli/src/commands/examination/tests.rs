@@ -46,6 +46,26 @@ fn no_loss_is_advised_for_a_missing_store_while_the_streams_are_unknown() {
     assert_eq!(problems[0].remedy.next, "run `morpheus node repair grove`");
 }
 
+#[test]
+fn node_without_a_handshake_or_without_the_module_is_one_problem() {
+    use forest_basics::error::ReportedError;
+    use forest_core::health::{TunnelReport, TunnelState};
+
+    let no_module = ReportedError::new(Reason::TunnelUnavailable, "the kernel has no module wireguard");
+    for (error, reason) in [(None, Reason::TunnelNoHandshake), (Some(no_module), Reason::TunnelUnavailable)] {
+        let mut probes = [1, 2].map(healthy_probe);
+        for (n, error) in [(0, None), (1, error)] {
+            mark_unreachable_on_peers(&mut probes, n);
+            report_mut(&mut probes[n]).tunnel =
+                Some(TunnelReport { state: TunnelState::Active, port: 6222, connected: Vec::new(), error });
+        }
+
+        let problems = findings(&probes);
+
+        assert!(matches!(&problems[..], [only] if only.has_reason(reason)), "{problems:#?}");
+    }
+}
+
 type FaultInjector = fn(&mut [NodeProbeResult]);
 
 /// Test cases: a description, the fault, the expected number of findings, and the reason code of the first.

@@ -25,6 +25,8 @@ pub(super) struct Recovery {
     /// The members' keys, if the recovery is from scratch. The machines report them.
     machine_keys: Option<BTreeMap<NodeId, NodePublicKey>>,
     first_instance: Option<String>,
+    /// Whether a document that could not be verified requires the tunnel. Keeping that can only protect the routes.
+    requires_tunnel: bool,
     /// This machine's ssh key, which is the only one that a cloud forest lists after a recovery from scratch.
     ssh_key: Option<AuthorizedKey>,
 }
@@ -54,6 +56,7 @@ impl Recovery {
                 previous: Some(previous),
                 machine_keys: None,
                 first_instance: None,
+                requires_tunnel: false,
                 ssh_key: None,
             });
         }
@@ -64,9 +67,11 @@ impl Recovery {
 
         let previous = read_through_nodes(forest).await.ok();
         let mut first_instance = previous.as_ref().map(|previous| previous.first_instance.clone());
+        let mut requires_tunnel = false;
         if first_instance.is_none() {
             let files = join_all(keys.keys().map(|node| forest.export_document(node))).await;
             let of_node = files.into_iter().find_map(|file| TrustedDocument::from_own_copy(file?).ok());
+            requires_tunnel = of_node.as_ref().is_some_and(|document| document.content().requires_tunnel);
             first_instance = of_node
                 .map(|document| document.content().first_instance.clone())
                 .or_else(|| forest.provider.registry_client().claimed_first_instance(id));
@@ -76,7 +81,7 @@ impl Recovery {
             Some(store) => store.own_key()?,
             None => None,
         };
-        Ok(Self { previous, machine_keys: Some(keys), first_instance, ssh_key })
+        Ok(Self { previous, machine_keys: Some(keys), first_instance, requires_tunnel, ssh_key })
     }
 
     /// Returns the plan. One from scratch shows all that is signed again although a thief may have changed it.
@@ -155,6 +160,7 @@ impl Recovery {
 
         let keys = self.machine_keys.iter().flatten();
         let mut next = fresh_instance(&record.id, self.first_instance, previous.as_ref(), keys, key)?;
+        next.requires_tunnel |= self.requires_tunnel;
         next.spec.hetzner.ssh_keys.extend(self.ssh_key);
         // The list of machines was lost with the previous document.
         if !deployment::is_planted(&next) {

@@ -45,6 +45,8 @@ pub struct CloudFirewallPolicy {
     pub client_listeners: BTreeMap<ClientProtocol, u16>,
     /// The ports of applications.
     pub application_ports: Vec<PortSpec>,
+    /// Whether the servers need the port of the tunnel for NimsForest's routes.
+    pub has_tunnel: bool,
 }
 
 impl CloudFirewallPolicy {
@@ -67,6 +69,8 @@ impl CloudFirewallPolicy {
             client_networks: clients.from,
             client_listeners: clients.listeners,
             application_ports: document.spec.firewall_ports(),
+            has_tunnel: document.requires_tunnel
+                || document.spec.engine.kind == Some(forest_basics::binary::EngineKind::Nimsforest),
         }
     }
 
@@ -92,6 +96,9 @@ impl CloudFirewallPolicy {
             ("tcp", Some(8223), "forest-agent health", any.clone()),
             ("icmp", None, "ICMP errors and ping", any.clone()),
         ];
+        if self.has_tunnel {
+            allowed.push(("udp", Some(6222), "WireGuard tunnel", peers.clone()));
+        }
         for (protocol, port) in &self.client_listeners {
             allowed.push(("tcp", Some(*port), protocol.key(), clients.clone()));
         }
@@ -268,6 +275,7 @@ mod tests {
             any
         );
         let restricted = CloudFirewallPolicy {
+            has_tunnel: false,
             monitoring_networks: Vec::new(),
             client_networks: Some(vec!["10.1.2.3/8".to_owned(), "nowhere".to_owned()]),
             client_listeners: [(ClientProtocol::Mqtt, 8883)].into(),

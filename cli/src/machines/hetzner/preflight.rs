@@ -191,9 +191,7 @@ fn nimsforest_note(kind: EngineKind, total_nodes: usize) -> Option<String> {
     }
 
     Some(format!(
-        "NimsForest runs on one of the {total_nodes} nodes at a time, and the others run a standby nats-server. \
-         NimsForest supports neither passwords nor TLS on routes, so traffic between nodes is \
-         unencrypted and protected only by the firewall"
+        "NimsForest runs on one of the {total_nodes} nodes at a time, and the others run a standby nats-server"
     ))
 }
 

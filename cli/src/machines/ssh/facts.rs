@@ -25,6 +25,7 @@ const GATHER_FACTS_SCRIPT: &str = r#"echo "architecture $(uname -m)"
 echo "boot_id $(cat /proc/sys/kernel/random/boot_id)"
 [ ! -d /run/systemd/system ] || echo "init systemd"
 [ ! -d "$1" ] || echo "registry_dir exists"
+! { [ -d /sys/module/wireguard ] || /sbin/modprobe -n wireguard || ip link show forest0; } >/dev/null 2>&1 || echo "wireguard present"
 ! findmnt /mnt/forest >/dev/null 2>&1 || echo "share mounted"
 { ip -o -4 route show default; ip -o -6 route show default; } | sed -n 's/.* dev \([^ ]*\).*/uplink \1/p'
 ip -o addr show up scope global | grep -Ev ' (temporary|deprecated|dadfailed)' |
@@ -113,9 +114,24 @@ pub(super) struct MachineFacts {
     pub(super) boot_id: String,
     /// Whether a file system is mounted at `/mnt/forest`.
     pub(super) has_mounted_share: bool,
+    /// Whether the kernel has WireGuard, or the tunnel's device exists.
+    pub(super) has_wireguard: bool,
     /// The machine's global addresses, starting with those on the interfaces of its default routes.
     pub(super) addresses: Vec<AssignedAddress>,
     pub(super) config: Option<InstalledAgentConfig>,
+}
+
+impl MachineFacts {
+    /// Returns why the machine cannot run the tunnel for NimsForest's routes, if its peers reach it at `address`.
+    pub(super) fn tunnel_obstacle(&self, address: Option<IpAddr>) -> Option<String> {
+        let is_foreign = |ip: &IpAddr| self.addresses.iter().all(|assigned| assigned.address.addr() != *ip);
+        let cause = match address.filter(is_foreign) {
+            Some(address) => format!("no interface has the address {address}, as behind NAT"),
+            None if self.has_wireguard => return None,
+            None => "the kernel has no module wireguard".to_owned(),
+        };
+        Some(format!("NimsForest's routes need a WireGuard tunnel, but {cause}"))
+    }
 }
 
 impl SshConnection {
@@ -203,6 +219,7 @@ fn parse_facts(destination: &str, text: &str, registry_dir: &Path) -> Result<Mac
         architecture: sanitize::line(values("architecture").next().unwrap_or_default()),
         boot_id: values("boot_id").collect(),
         has_mounted_share: values("share").next().is_some(),
+        has_wireguard: values("wireguard").next().is_some(),
         addresses,
         config: if config.trim().is_empty() { None } else { Some(parse_config(destination, config)?) },
     })

@@ -263,6 +263,7 @@ impl SshProvider {
                 .map(|ip| ip.to_string()),
             store: plan.store,
             agent_yaml,
+            tunnel_obstacle: plan.facts.tunnel_obstacle(plan.machine.peer_address.ip()),
         })
     }
 

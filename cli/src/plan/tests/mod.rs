@@ -5,3 +5,4 @@ mod certificates;
 pub(crate) mod model;
 pub(crate) mod repairs;
 mod specs;
+mod tunnel;

@@ -16,6 +16,8 @@ impl Reason {
                 | Self::EntryDrifted
                 | Self::SecretsMissing
                 | Self::FirewallDrifted
+                | Self::TunnelDrifted
+                | Self::TunnelNoHandshake
                 | Self::EngineWaitsForRegistry
                 | Self::WaitsForFounder
                 | Self::EngineStarting

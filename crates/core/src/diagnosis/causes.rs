@@ -12,8 +12,14 @@ use crate::streams::StreamProblem;
 const LOST_LINKS: [Reason; 2] = [Reason::PeerUnreachable, Reason::PeerNoRoute];
 
 /// The faults that cut a working node off from its peers.
-const ISOLATION_CAUSES: [Reason; 4] =
-    [Reason::FirewallBlockedByOther, Reason::FirewallFailed, Reason::ClockSkew, Reason::PeerSourceMismatch];
+const ISOLATION_CAUSES: [Reason; 6] = [
+    Reason::TunnelUnavailable,
+    Reason::TunnelNoHandshake,
+    Reason::FirewallBlockedByOther,
+    Reason::FirewallFailed,
+    Reason::ClockSkew,
+    Reason::PeerSourceMismatch,
+];
 
 /// The other reasons that working nodes report while others are down or cut off, besides replicas that do not run.
 const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 13] = [
@@ -116,6 +122,9 @@ fn find_cause(state: &ForestState<'_>, causes: &[Problem], problem: &Problem) ->
         Some(Reason::NotAdmitted) => {
             let is_on_same_node = matches!(&problem.nodes[..], [node] if cause.concerns(node));
             is_on_same_node && problem.subject != ProblemSubject::Streams
+        }
+        Some(Reason::TunnelUnavailable) => {
+            depth(problem) != Depth::Root && problem.nodes.iter().any(|node| cause.concerns(node))
         }
         // A server with a full store gives up its leaders.
         Some(Reason::StoreFull) => {

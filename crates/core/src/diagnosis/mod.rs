@@ -26,6 +26,7 @@ mod remedy;
 mod state;
 mod streams;
 pub mod suggested_command;
+mod tunnel;
 mod upkeep;
 mod waiting;
 
@@ -138,6 +139,7 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
             nodes::find(state),
             of_streams,
             checks::find(state),
+            tunnel::find(state),
             operations::find(state),
             upkeep::find(state),
             state.other_problems.clone(),

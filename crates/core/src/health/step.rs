@@ -57,6 +57,8 @@ pub enum ReconcileStepName {
     Registry,
     /// The node's firewall allows exactly the intended sources.
     Firewall,
+    /// The tunnel for NimsForest's routes has exactly the signed members as peers.
+    Tunnel,
     /// The servers have the node's certificate and the pins of the current members.
     Certificates,
     /// No node is leaving the forest, or its departure is making progress.

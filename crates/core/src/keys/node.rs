@@ -2,7 +2,7 @@
 //!
 //! | Key | Type | Read by | Purpose |
 //! | --- | --- | --- | --- |
-//! | Identity key | Ed25519 | The agent | Signs statements, unseals secrets, and authenticates the agent |
+//! | Identity key | Ed25519 | The agent | Signs statements, unseals secrets, and authenticates the agent and its tunnel |
 //! | Issuer key | P-256 | The agent | Signs the node's certificates, as the key of its intermediate CA |
 //! | Route key | P-256 | The servers too | Is the key in those certificates, which the other servers pin |
 //!
@@ -74,6 +74,13 @@ impl NodePublicKey {
     #[must_use]
     pub fn route_pin(&self) -> String {
         const_hex::encode(self.route_pin)
+    }
+
+    /// Returns the identity key as a WireGuard public key in base64, or `None` if it is no usable point. It is converted
+    /// rather than derived with a hash, so that the signed document alone says who may be a peer.
+    #[must_use]
+    pub fn wireguard_key(&self) -> Option<String> {
+        Some(BASE64_STANDARD.encode(seal::x25519_public_key(self.identity_bytes)?))
     }
 
     /// Returns a digest of all three keys in 32 hexadecimal digits, for people to compare.
@@ -212,6 +219,12 @@ impl NodeKey {
         self.0.route.serialize_pem().into()
     }
 
+    /// Returns the private half of [`NodePublicKey::wireguard_key`]. It is as secret as the identity key.
+    #[must_use]
+    pub fn wireguard_key(&self) -> Secret {
+        BASE64_STANDARD.encode(seal::x25519_secret(&self.0.seed)).into()
+    }
+
     pub(crate) fn sign(&self, message: &[u8]) -> Option<Vec<u8>> {
         self.0.identity.sign(message).ok()
     }
@@ -287,6 +300,14 @@ mod tests {
         }
         assert!(private.expose().split('.').all(|part| !format!("{key:?}").contains(part)));
         assert_eq!(key.identity_key().unwrap().subject_public_key_info(), key.public_key().identity_spki());
+    }
+
+    #[test]
+    fn wireguard_keys_of_a_node_are_an_x25519_pair() {
+        let key = NodeKey::generate().unwrap();
+        let private = BASE64_STANDARD.decode(key.wireguard_key().expose()).unwrap();
+        let public = curve25519_dalek::MontgomeryPoint::mul_base_clamped(private.try_into().unwrap());
+        assert_eq!(key.public_key().wireguard_key(), Some(BASE64_STANDARD.encode(public.as_bytes())));
     }
 
     #[test]

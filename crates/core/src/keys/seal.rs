@@ -30,15 +30,23 @@ pub trait UnsealingKey {
 
 /// Converts an Ed25519 public key. Returns `None` if it is not a usable point of the curve.
 pub(crate) fn recipient_of(public_key: [u8; 32]) -> Option<x25519::Recipient> {
-    let point = CompressedEdwardsY(public_key).decompress().filter(|point| !point.is_small_order())?;
-    bech32::encode::<Bech32>(RECIPIENT_PREFIX, point.to_montgomery().as_bytes()).ok()?.parse().ok()
+    bech32::encode::<Bech32>(RECIPIENT_PREFIX, &x25519_public_key(public_key)?).ok()?.parse().ok()
+}
+
+pub(super) fn x25519_public_key(ed25519: [u8; 32]) -> Option<[u8; 32]> {
+    let point = CompressedEdwardsY(ed25519).decompress().filter(|point| !point.is_small_order())?;
+    Some(point.to_montgomery().to_bytes())
 }
 
 /// Converts the seed of an Ed25519 key to a line of an age identity file.
 pub(crate) fn identity_of(seed: &[u8; 32]) -> Option<Secret> {
-    // The first half of the seed's hash is the secret scalar (RFC 8032, section 5.1.5).
+    bech32::encode_upper::<Bech32>(IDENTITY_PREFIX, &x25519_secret(seed)).ok().map(Secret::from)
+}
+
+/// Returns the secret scalar of an Ed25519 key, which is the first half of its seed's hash (RFC 8032, section 5.1.5).
+pub(super) fn x25519_secret(seed: &[u8; 32]) -> Zeroizing<Vec<u8>> {
     let hash: Zeroizing<[u8; 64]> = Zeroizing::new(Sha512::digest(seed).into());
-    bech32::encode_upper::<Bech32>(IDENTITY_PREFIX, &hash[..32]).ok().map(Secret::from)
+    Zeroizing::new(hash[..32].to_vec())
 }
 
 /// Returns an age file in base64 that each of the Ed25519 `public_keys` and of the `age_keys` can read, or `None` if one

@@ -147,6 +147,9 @@ forest_basics::config_sections! {
         env_file: Option<PathBuf> as "path",
         /// Environment variables to take from the forest's signed document (`plant --env`). NimsForest gets all of them.
         secrets: Option<Vec<String>> = [],
+        /// Whether NimsForest's routes go through a WireGuard tunnel. Default: as the signed document says, which in a
+        /// hand-made forest is `false`.
+        encrypt_routes: Option<bool>,
     }
 
     /// The `engine.server` section, which configures the standby nats-server.

@@ -95,7 +95,12 @@ impl ForestDocument {
         // A recovery key must be able to recreate the forest from the copy of this document in a backup.
         let recovery_keys = self.spec.backup.as_ref().map_or(&[][..], |backup| &backup.recipients);
         let secrets = seal_part(secrets.collect(), &readers, recovery_keys)?;
-        Some(json!({"public": public, "secrets": secrets, "root_keys": root_keys}))
+
+        let mut document = json!({"public": public, "secrets": secrets, "root_keys": root_keys});
+        if self.requires_tunnel {
+            document[forest_basics::format_version::KEY] = super::TUNNEL_FORMAT.into();
+        }
+        Some(document)
     }
 }
 

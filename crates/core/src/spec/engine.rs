@@ -46,6 +46,10 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of paths"))]
     pub files: Vec<PathBuf>,
+    /// Whether NimsForest's routes go through a WireGuard tunnel. Turn it off only if the network between the machines is
+    /// encrypted already. Default: `true`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub encrypt_routes: Option<bool>,
 }
 
 impl EngineSpec {
@@ -53,7 +57,18 @@ impl EngineSpec {
     /// to instead, so that its spec can be applied from any machine.
     #[must_use]
     pub fn without_local_inputs(&self) -> Self {
-        Self { kind: self.kind, version: self.version, ..Self::default() }
+        Self {
+            kind: self.kind,
+            version: self.version,
+            encrypt_routes: self.encrypt_routes,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the operator has turned the tunnel off.
+    #[must_use]
+    pub fn declines_tunnel(&self) -> bool {
+        self.encrypt_routes == Some(false)
     }
 
     pub(super) fn validate(&self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {

@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use forest_tests::capture::PacketCapture;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::cloud::{CapturedCommandOutput, OperatorMachineFixture, SimulatedCloud};
@@ -62,6 +63,8 @@ pub(super) struct JourneyForest {
     pub(super) idle_device: Option<OperatorMachineFixture>,
     /// The directory of an earlier morpheus and forest-agent, while the operator of ssh machines still uses those.
     pub(super) previous_programs: Option<PathBuf>,
+    /// The capture of all links since before the plant, until a step searches it.
+    pub(super) capture: Option<PacketCapture>,
 }
 
 impl JourneyForest {
@@ -76,6 +79,7 @@ impl JourneyForest {
             used_machines: Cell::new(0),
             idle_device: None,
             previous_programs: None,
+            capture: None,
         }
     }
 
@@ -317,7 +321,7 @@ impl JourneyForest {
     }
 
     /// Runs `work` on the host of `node`, with the address at which programs there reach the node.
-    fn on_host<T: Send>(&self, node: &JourneyNode, work: impl FnOnce(IpAddr) -> T + Send) -> T {
+    pub(super) fn on_host<T: Send>(&self, node: &JourneyNode, work: impl FnOnce(IpAddr) -> T + Send) -> T {
         let host = match &self.hosts {
             JourneyHosts::Local(_) | JourneyHosts::HandMade(_) => return work(node.ip),
             JourneyHosts::Ssh(_) => self.machine_of(node) + 1,

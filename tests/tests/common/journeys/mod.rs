@@ -35,6 +35,7 @@ mod standbys;
 mod sweep;
 mod team;
 mod traffic;
+mod tunnel;
 mod unchanged;
 mod webhooks;
 
@@ -179,6 +180,14 @@ journeys! {
         plans::replace_plans_the_same_as_apply(1),
         commands::change_the_operators(1),
         commands::tear_down_and_plant_again(1),
+    }
+
+    Slow nimsforest_tunnel on captured_nimsforest {
+        tunnel::machine_without_wireguard_or_behind_nat_is_refused(1),
+        commands::grow_to_three_nodes(1),
+        tunnel::nothing_leaks_through_a_failover_a_replacement_and_a_revocation(3),
+        tunnel::routes_need_no_agent_and_never_leave_the_tunnel(2),
+        tunnel::closed_port_keeps_a_forest_plain_until_it_is_opened(2),
     }
 
     Slow nimsforest_external_clients on ssh_nimsforest {

@@ -21,6 +21,7 @@ use super::agreement::Journey;
 use super::deploy::{engine_pids, wait_until_in_soil};
 use super::external::{pay_during, read_log};
 use super::forest::{JourneyForest, OPERATOR_HOST};
+use super::tunnel::assert_routes_are_encrypted;
 use super::webhooks::{addresses, assert_every_webhook_runs_once};
 
 /// The spec as the operator wrote it.
@@ -107,6 +108,10 @@ pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
             }
         });
     });
+
+    if forest.runs_nimsforest {
+        assert_routes_are_encrypted(forest);
+    }
 
     let digest = Sha256::digest(fs::read(built_binary("forest-agent")).unwrap()).to_string();
     for node in forest.nodes() {

@@ -78,6 +78,14 @@ pub(super) fn ssh_nimsforest(travel: Travel<'_>) {
     travel(JourneyForest { runs_nimsforest: true, ..JourneyForest::on(hosts) });
 }
 
+/// Like [`ssh_nimsforest`], with a capture of all links.
+pub(super) fn captured_nimsforest(travel: Travel<'_>) {
+    ssh_nimsforest(&|forest| {
+        let capture = Some(forest.network().capture(&forest.home().join("links.pcap")));
+        travel(JourneyForest { capture, ..forest });
+    });
+}
+
 /// Like [`built_in_share`], with the programs of the previous release.
 pub(super) fn previous_release(travel: Travel<'_>) {
     let programs = programs_dir();

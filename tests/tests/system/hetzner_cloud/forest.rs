@@ -141,10 +141,7 @@ fn nimsforest_cloud_cluster_also_gets_a_nats_server_binary_for_its_quorum_witnes
     };
     let notes = |size| plant(&[size, "--dry-run"])["notes"].to_string();
     let medium_notes = notes("medium");
-    assert!(
-        medium_notes.contains("one of the 3 nodes") && medium_notes.contains("unencrypted"),
-        "{medium_notes}"
-    );
+    assert!(medium_notes.contains("one of the 3 nodes"), "{medium_notes}");
     assert!(!notes("small").contains("nodes at a time"));
     plant(&["small"]);
     let status = cli.run(&["status", "grove", "--json"]).json();

@@ -106,7 +106,7 @@ impl EngineReconcileStep {
             launch_match,
             unreloadable_change: engine_restart_fault(settings, spec),
             start_blocker: pid
-                .and_then(|_| self.check_downgrades(run).err().or(observed.firewall_start_blocker.clone())),
+                .and_then(|_| self.check_downgrades(run).err().or(observed.start_blocker.clone())),
             restart: restart.pending,
             is_restart_complete: restart.is_request_complete,
             swap: self.swap_inputs(observed, run),

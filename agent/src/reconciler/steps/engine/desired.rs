@@ -121,7 +121,7 @@ pub(super) fn desired_engine(
     let Some(address) = observed.address() else {
         return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
     };
-    if let (Some(fault), None) = (&observed.firewall_start_blocker, observed.engine.pid()) {
+    if let (Some(fault), None) = (&observed.start_blocker, observed.engine.pid()) {
         return Ok(DesiredEngine::DoNotStart(fault.clone()));
     }
 

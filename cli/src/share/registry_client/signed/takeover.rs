@@ -142,6 +142,7 @@ fn keep_infrastructure(previous: &ForestDocument, next: &mut ForestDocument) {
     next.spec.hetzner.clone_from(&previous.spec.hetzner);
     next.spec.hetzner.ssh_keys.clear();
     next.spec.engine.kind = previous.spec.engine.kind;
+    next.requires_tunnel = previous.requires_tunnel;
     next.keep_store_settings_of(previous);
     // The servers must not lose an account that has streams, but its users, exports and imports go.
     next.retired_accounts =

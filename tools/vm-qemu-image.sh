@@ -50,6 +50,19 @@ unpack_kernel() {
     rm -rf "$tmp/kernel" "$root"/tmp/*.deb "$root"/var/lib/apt/lists/* "$root"/var/cache/apt/*.bin
 }
 
+# The image lacks WireGuard's tools, as cloud images do. `forest-agent install` gets them from this repository.
+create_repository() {
+    mkdir -p "$root/opt/lab"
+    chroot "$root" sh -c "cd /opt/lab && apt-get -qq download wireguard-tools"
+    deb=$(echo "$root"/opt/lab/*.deb)
+    {
+        dpkg-deb -f "$deb"
+        echo "Filename: ./${deb##*/}"
+        echo "Size: $(stat -c %s "$deb")"
+        echo "SHA256: $(sha256sum "$deb" | cut -d' ' -f1)"
+    } >"$root/opt/lab/Packages"
+}
+
 # The kernel has ext4 and virtio_pci built in, but not virtio_blk.
 create_initramfs() {
     busybox=$root/usr/bin/busybox
@@ -82,6 +95,7 @@ ssh_genkeytypes: [ed25519]
 EOF
     cat "$image/box.crt" >>"$root/etc/ssl/certs/ca-certificates.crt"
     install -D -m 600 "$image/id.pub" "$root/root/.ssh/authorized_keys"
+    echo "deb [trusted=yes] file:/opt/lab ./" >"$root/etc/apt/sources.list"
     : >"$root/etc/machine-id"
     : >"$root/etc/fstab"
     printf '127.0.0.1 localhost\n::1 localhost\n' >"$root/etc/hosts"
@@ -98,6 +112,7 @@ EOF
 unpack_emulator
 # tools/vm-image.sh explains the mount namespace.
 unshare --mount mmdebstrap --quiet --variant=minbase --include="$PACKAGES" --skip=cleanup/apt/lists "$SUITE" "$root"
+create_repository
 unpack_kernel
 create_initramfs
 configure_guest

@@ -15,7 +15,7 @@ if [ ! -x target/debug/vm ]; then
     exit 1
 fi
 image=$(tools/vm-image.sh)
-case " $* " in *" release "*)
+case " $* " in *" release "* | *" tunnel "*)
     tools/vm-qemu-image.sh
     # A debug build of the agent is too slow under emulation.
     if [ -z "${FOREST_TEST_PROGRAMS-}" ]; then

@@ -22,6 +22,7 @@ pub(crate) const PACKAGES: &[&str] = &[
     "openssh-client",
     "openssl",
     "samba",
+    "tcpdump",
     "uml-utilities",
     "user-mode-linux",
     "xorriso",

@@ -16,6 +16,7 @@ mod scale;
 mod ssh_latency;
 mod switchover;
 mod throughput;
+mod tunnel;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -60,6 +61,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("failover", failover::run),
         ("switchover", switchover::run),
         ("queue", queue::run),
+        ("tunnel", tunnel::run),
         ("register", register::run),
     ];
     if let Some(name) = names.iter().find(|name| benchmarks.iter().all(|(known, _)| !selects(name, known))) {

@@ -41,15 +41,19 @@ fn measure(build: &BenchmarkedBinaries, nodes: usize) -> anyhow::Result<()> {
 
     let idle_cpu = measure_cpu(&forest)?;
 
+    let rate = measure_task_rate(&client)?;
+    println!("  {}: {rate:.0} tasks a second; idle: {:.1}% of a core", build.name, idle_cpu * 100.0);
+    Ok(())
+}
+
+/// Publishes a burst of payments, and returns the tasks a second until the last one is finished.
+pub(crate) fn measure_task_rate(client: &BlockingJetStreamTestClient) -> anyhow::Result<f64> {
     let count_tasks = || client.request("STREAM.INFO.KV_SOIL", &Value::Null)["state"]["last_seq"].as_u64();
     let goal = count_tasks().context("KV_SOIL does not respond")? + u64::from(BURST_SIZE);
     let started_at = Instant::now();
-    let _ = publish_burst(&client, BURST_SIZE.into());
+    let _ = publish_burst(client, BURST_SIZE.into());
     wait_until("every payment has a task", || count_tasks().filter(|count| *count >= goal));
-    let rate = f64::from(BURST_SIZE) / started_at.elapsed().as_secs_f64();
-
-    println!("  {}: {rate:.0} tasks a second; idle: {:.1}% of a core", build.name, idle_cpu * 100.0);
-    Ok(())
+    Ok(f64::from(BURST_SIZE) / started_at.elapsed().as_secs_f64())
 }
 
 /// Also returns a client on the active node, once that leads the streams that NimsForest writes to.

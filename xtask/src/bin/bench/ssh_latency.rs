@@ -65,7 +65,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
 }
 
 /// Runs `binary` on the operator's host with the arguments in `line`, and fails unless it succeeds.
-fn time(
+pub(crate) fn time(
     machines: &SimulatedSshMachines,
     binary: &str,
     line: &str,

@@ -48,6 +48,7 @@ const SCENARIOS: &[Scenario] = &[
     ("ssh-built-in-share", None, ssh::run_with_built_in_share),
     ("cloud", None, cloud::run),
     ("release", None, cloud::release::run),
+    ("tunnel", None, cloud::tunnel::run),
 ];
 
 fn main() -> ExitCode {

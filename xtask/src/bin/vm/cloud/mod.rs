@@ -10,6 +10,7 @@
 
 mod project;
 pub(super) mod release;
+pub(super) mod tunnel;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -37,7 +37,7 @@ pub(crate) fn run(
     guests: &mut Vec<GuestVm>,
 ) -> anyhow::Result<()> {
     // The project's DNS server resolves the share's name at every boot.
-    let project = plant(fixture, guests)?;
+    let project = plant(fixture, guests, 1)?;
     check_user_data(guests, &project)?;
     check_machines(fixture, guests)?;
     let guest = &mut guests[0];
@@ -62,9 +62,10 @@ pub(crate) fn run(
     shut_down(guest, "shutdown with an unreachable share")
 }
 
-fn plant(
+pub(super) fn plant(
     fixture: &VmNetworkAndBinariesFixture,
     guests: &mut Vec<GuestVm>,
+    nodes: usize,
 ) -> anyhow::Result<FakeHetznerCloudProject> {
     fs::remove_dir_all(fixture.lab.storage.forest_dir())?;
     override_name_resolution(fixture)?;
@@ -75,13 +76,22 @@ fn plant(
     print_observation("NimsForest", nimsforest::binary().display());
     let engine = fixture.dir.join("forest");
     strip(&nimsforest::binary(), &engine)?;
-    let mut plant = project.morpheus(&["plant", "cloud", "small", "--name", FOREST, "--timeout", "30m"])?;
+    let mut plant = project.morpheus(&[
+        "plant",
+        "cloud",
+        "--nodes",
+        &nodes.to_string(),
+        "--name",
+        FOREST,
+        "--timeout",
+        "30m",
+    ])?;
     plant.arg("--agent-binary").arg(fixture.agent()).arg("--forest-binary").arg(engine);
     plant.arg("--standby-binary").arg(nats::oldest_supported());
     // The fake runs the node's standby binary as its embedded server. The real program ignores the variable.
     let variable = "FAKE_NIMSFOREST_NATS_SERVER";
     plant.args(["--env", variable]).env(variable, "/opt/nimsforest/bin/nats-server");
-    report_and_check_success(&project.run(fixture, guests, &mut plant)?, "morpheus plant cloud small")?;
+    report_and_check_success(&project.run(fixture, guests, &mut plant)?, "morpheus plant cloud")?;
     Ok(project)
 }
 
@@ -139,7 +149,7 @@ fn enable_ufw(guest: &mut GuestVm) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn boot(guest: &mut GuestVm) -> anyhow::Result<()> {
+pub(super) fn boot(guest: &mut GuestVm) -> anyhow::Result<()> {
     let started_at = Instant::now();
     guest.power_on()?;
     guest.wait_until_booted()?;
@@ -187,7 +197,7 @@ fn check_payments(
 }
 
 /// Sends `payments`, and waits for their tasks in KV_SOIL. Returns all payments that have one.
-fn pay_and_wait(
+pub(super) fn pay_and_wait(
     guest: &mut GuestVm,
     client: &BlockingJetStreamTestClient,
     payments: Range<u64>,

@@ -5,6 +5,7 @@ use std::path::Path;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
+use forest_core::diagnosis::ForestReach;
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, TrustedDocument};
 use forest_core::spec::{ForestSpec, MachineProviderKind};
@@ -37,7 +38,6 @@ use crate::share::registry_client::{DocumentImport, RegistryClient};
 use crate::ui::CliCommandResult;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
-use crate::ui::suggestions::ForestReach;
 
 pub(crate) use super::ssh::share::{discover, known_forests as built_in_forests};
 pub(crate) use super::ssh::{describe_signed_machines, signed_addresses};

@@ -19,12 +19,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use forest_basics::reason::Reason;
+use forest_core::diagnosis::ForestReach;
 use interrupt::CtrlCHandlerState;
 use progress::{ProgressDisplayMode, ProgressReporter, SharedSpinners};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde::Serialize;
 use serde_json::Value;
-use suggestions::{ForestReach, SuggestionContext};
+use suggestions::SuggestionContext;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::GlobalArgs;

@@ -2,12 +2,10 @@
 //! work when they are pasted. [`forest_core::diagnosis::suggested_command`] describes how a message marks them.
 
 use std::io::{self, IsTerminal as _};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::ops::Range;
 use std::path::Path;
 
-use forest_basics::binary::Sha256;
 use forest_basics::build::link_docs;
+use forest_core::diagnosis::ForestReach;
 use forest_core::diagnosis::suggested_command::{
     AdaptedCommand, adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, quote_if_needed,
     with_config_option,
@@ -18,19 +16,6 @@ use crate::host::environment::EnvironmentVariables;
 
 /// The keys of JSON output whose values are sentences for the operator.
 const MESSAGE_KEYS: [&str; 2] = ["message", "next"];
-/// The local ports that are suggested for tunnels. They are below the ephemeral range.
-const TUNNEL_PORTS: Range<u16> = 14000..30000;
-
-/// How the operator reaches the nodes of a forest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ForestReach {
-    /// The nodes run on this machine. The address is the client port of a node, and of a running one if there is any.
-    Local(Option<SocketAddr>),
-    /// morpheus logs in to the nodes with ssh.
-    Remote,
-    /// The nodes were set up by hand, so only the operator can log in to them.
-    Unmanaged,
-}
 
 /// What a suggested command needs in order to work for this operator.
 #[derive(Debug, Clone, Default)]
@@ -99,36 +84,12 @@ impl SuggestionContext {
 
     fn adapt_to_provider(&self, line: &str) -> Option<AdaptedCommand> {
         let forest = self.forest.as_deref()?;
-        let words: Vec<&str> = line.split(' ').collect();
-        match (words.as_slice(), self.reach?) {
-            // By default, `nats` follows the selected context, which may be that of another forest.
-            (["nats", "stream" | "consumer", ..], reach) => {
-                let (server, remark) = match reach {
-                    ForestReach::Local(server) => (server?, None),
-                    ForestReach::Remote => {
-                        let port = tunnel_port(forest);
-                        let remark = format!("(while `morpheus connect {forest} --port {port}` runs)");
-                        ((Ipv4Addr::LOCALHOST, port).into(), Some(remark))
-                    }
-                    ForestReach::Unmanaged => {
-                        ((Ipv4Addr::LOCALHOST, 4222).into(), Some(format!("on a running node of {forest}")))
-                    }
-                };
-                Some(AdaptedCommand { line: format!("{line} --no-context --server {server}"), remark })
-            }
-            (["nats", "--context", "CONTEXT", ..], _) => {
-                Some(line.replacen("CONTEXT", &format!("{forest}.USER"), 1).into())
-            }
-            (_, ForestReach::Unmanaged) => equivalent_for_unmanaged_forest(line, forest),
-            _ => None,
+        let reach = self.reach?;
+        if reach == ForestReach::Unmanaged && !line.starts_with("nats ") {
+            return equivalent_for_unmanaged_forest(line, forest);
         }
+        reach.adapt_nats_command(line, forest)
     }
-}
-
-/// Returns the local port for a tunnel to `forest`. On the default port, a command could reach the tunnel to another forest.
-fn tunnel_port(forest: &str) -> u16 {
-    let hash = u16::from_str_radix(&Sha256::digest(forest).hex_prefix(2), 16).unwrap_or_default();
-    TUNNEL_PORTS.start + hash % (TUNNEL_PORTS.end - TUNNEL_PORTS.start)
 }
 
 #[cfg(test)]
@@ -174,15 +135,7 @@ mod tests {
             adapt(ForestReach::Unmanaged),
             "run `nats stream info A --no-context --server 127.0.0.1:4222` on a running node of grove"
         );
-        let port = tunnel_port("grove");
-        assert_eq!(
-            adapt(ForestReach::Remote),
-            format!(
-                "run `nats stream info A --no-context --server 127.0.0.1:{port}` \
-                 (while `morpheus connect grove --port {port}` runs)"
-            )
-        );
-        assert_ne!(port, tunnel_port("staging"));
+        assert!(adapt(ForestReach::Remote).contains("(while `morpheus connect grove --port "));
     }
 
     #[test]

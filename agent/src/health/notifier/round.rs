@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use forest_basics::reason::Reason;
 use forest_basics::sanitize;
-use forest_core::diagnosis::{Diagnosis, ForestState, Problem, ProblemSubject, Remedy, diagnose};
+use forest_core::diagnosis::suggested_command::adapt_commands;
+use forest_core::diagnosis::{
+    Diagnosis, ForestReach, ForestState, Problem, ProblemSubject, Remedy, diagnose,
+};
 use forest_core::health::{ForestProblem, NimsforestExitReport};
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 
@@ -90,6 +93,12 @@ impl<'a> NotifierRound<'a> {
                     remedy: problem.remedy.next.clone(),
                 });
             }
+        }
+
+        let reach = ForestReach::of(&self.state);
+        for ForestProblem { remedy, .. } in by_id.values_mut() {
+            *remedy =
+                adapt_commands(remedy, |command| reach.adapt_nats_command(command.line, self.state.forest));
         }
         by_id
     }
@@ -249,6 +258,8 @@ mod tests {
 
         assert!(!before.problems().contains_key(ID));
         let notified = second.problems().remove(ID).unwrap();
+        let remedy = &before.problems()["consumer_stuck/JOBS > 19"].remedy;
+        assert!(remedy.contains("`nats consumer rm JOBS 19 --no-context --server "), "{remedy}");
         assert!(crowded.problems().contains_key("consumer_stuck") && !crowded.would_show(ID, &notified));
         assert!(!recovered.problems().contains_key(ID) && recovered.would_show(ID, &notified));
     }

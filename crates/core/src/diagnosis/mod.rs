@@ -22,6 +22,7 @@ mod operations;
 mod outage;
 mod problem;
 mod quorum;
+mod reach;
 mod remedy;
 mod state;
 mod streams;
@@ -38,6 +39,7 @@ pub use liveness::{NodeLiveness, NodeObservation};
 pub use lost_quorum::LostQuorum;
 pub use operations::describe_operation;
 pub use problem::{Problem, ProblemSubject, Symptom};
+pub use reach::ForestReach;
 pub use remedy::{Remedy, RemedyAction, RemedyCommand};
 pub use state::{ForestState, MachineState, NodeState};
 

@@ -12,7 +12,7 @@ use crate::error::CliError;
 use crate::execute::Executor;
 use crate::execute::remove_nodes::removed_by_rescue;
 use crate::observe::state::node_names;
-use crate::plan::{NodeRemoval, Operation};
+use crate::plan::{NodeChange, NodeRemoval, Operation, RollingChange};
 
 impl Executor<'_> {
     /// Reads the streams, and predicts what `operation` would do to them now. Returns `None` if it stops no server.
@@ -37,6 +37,12 @@ impl Executor<'_> {
         let Some(on_servers) = on_servers else { return Ok(None) };
 
         let guard = DataGuard::check(&on_servers, async || self.read_streams().await).await;
+        // NimsForest usually keeps running under a new agent, which itself refuses a restart that would lose data.
+        if changes_only_agents(operation)
+            && guard.plan().approve(self.options.safety.accept_data_loss).is_err()
+        {
+            return Ok(None);
+        }
         if guard.plan().unreadable.is_some()
             && !self.options.safety.accept_data_loss
             && let Err(error) = self.read_streams().await
@@ -103,4 +109,11 @@ impl Executor<'_> {
     pub(crate) async fn read_streams(&self) -> Result<StreamInventory, CliError> {
         self.forest.stream_inventory_from_node(&self.forest.probe_all().await).await
     }
+}
+
+fn changes_only_agents(operation: &Operation) -> bool {
+    let Operation::Roll(RollingChange { change: NodeChange::Binaries(upgrade), .. }) = operation else {
+        return false;
+    };
+    !upgrade.roles.engine && !upgrade.roles.standby
 }

@@ -35,10 +35,15 @@ pub(super) fn restart_in_an_upgrade_loses_no_data_unasked(journey: &mut Journey)
     let client = forest.connect();
     client.request("STREAM.CREATE.VOLATILE", &config);
     client.publish_numbered("VOLATILE.new", 1);
+
+    // Usually, a new agent leaves NimsForest running, which needs no flag.
+    copy_with_another_digest(&stripped_agent_binary(), &forest.home().join("new-agent"));
+    assert_eq!(forest.run_ok("upgrade grove --agent-binary new-agent --timeout 5m")["result"], "applied");
     let outdated_pid = prepare_an_agent_with_another_command(forest);
 
     assert_eq!(forest.run(UPGRADE).json()["error"]["reason"], "data_at_risk");
     assert_eq!(engine_pids(forest), [outdated_pid]);
+    assert_eq!(forest.stream_info("VOLATILE")["state"]["messages"], 1);
 
     forest.run_ok(&format!("{UPGRADE} --accept-data-loss"));
     assert_ne!(engine_pids(forest), [outdated_pid]);

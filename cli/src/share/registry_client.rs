@@ -4,6 +4,7 @@
 mod cache;
 pub(crate) mod known_operators;
 mod rebuild;
+pub(crate) mod removed_logins;
 pub(crate) mod revoked_keys;
 mod signed;
 mod verified;

@@ -4,6 +4,7 @@ mod accounts;
 mod advice;
 mod ignored_options;
 mod recreate;
+mod users;
 
 use std::rc::Rc;
 

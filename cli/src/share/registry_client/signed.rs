@@ -680,6 +680,10 @@ impl RegistryClient {
         let new = document.content();
         if let Some(env) = &self.operator.env {
             super::revoked_keys::remember(new, env)?;
+            let copy = self.read_own_copy_of_instance(&new.forest, Some(&new.instance));
+            if copy.is_none_or(|copy| copy.content().counter <= new.counter) {
+                super::removed_logins::remember(new, env)?;
+            }
         }
 
         // Another command may have stored a newer document since this one read the share.

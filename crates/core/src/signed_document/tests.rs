@@ -241,6 +241,28 @@ fn last_retired_passwords_of_each_user_are_kept_and_sealed() {
 }
 
 #[test]
+fn password_that_was_retired_after_a_backup_is_dropped_from_it_even_by_a_reader_without_the_key() {
+    let (operator, mut backed_up) = key_and_document();
+    let users = "users: { intern: { password: '${A}' }, shop: { password: '${B}' } }";
+    backed_up.set_spec(ForestSpec::parse(&format!("name: grove\n{users}")).unwrap());
+    for (name, credentials) in &mut backed_up.user_credentials {
+        credentials.password_hash = Some(format!("hash of {name}"));
+    }
+    let mut later = backed_up.clone();
+    later.drop_users(&["intern".parse().unwrap()]);
+    let mut known = BTreeSet::new();
+    published(&later, &operator).content().update_retired_fingerprints(&mut known);
+
+    let mut restored = backed_up.clone();
+    assert_eq!(restored.drop_logins(&known), ["intern".parse().unwrap()]);
+    assert_eq!((restored.spec, restored.retired_passwords), (later.spec, later.retired_passwords));
+
+    // The password has been reinstated.
+    backed_up.update_retired_fingerprints(&mut known);
+    assert!(known.is_empty(), "{known:?}");
+}
+
+#[test]
 fn sealed_part_cannot_be_unsealed_in_another_document() {
     let (operator, document) = key_and_document();
     let mut file = document.sign(&operator).unwrap().file().clone();

@@ -25,6 +25,8 @@ impl RestoreOperation<'_> {
             ("--file", !recreate.files.is_empty()),
             ("--new-ca", recreate.new_ca),
             ("--new-user-keys", recreate.new_user_keys),
+            ("--prune", recreate.prune),
+            ("--keep-undeclared", recreate.keep_undeclared),
             ("--accept-exposure", recreate.accept_exposure),
         ]));
         let provider = change.executor.forest.provider.kind();
@@ -103,6 +105,10 @@ impl RestoreOperation<'_> {
         let keeps_user_key = target.user_credentials.iter().any(|(name, credentials)| {
             credentials.generated_key.is_some() && lost.user_credentials.get(name) == Some(credentials)
         });
+        let keeps_undeclared_user = self.args.forest.spec.as_ref().is_some_and(|file| {
+            let declared = file.users();
+            target.spec.users().keys().any(|name| !declared.contains_key(name))
+        });
         let file_args =
             EngineEnvAndFileArgs { files: recreate.files.clone(), ..EngineEnvAndFileArgs::default() };
         let files = EngineEnvAndFiles::read(&file_args, change.executor.cx.upload_guard())?.files;
@@ -111,6 +117,7 @@ impl RestoreOperation<'_> {
             ("--file", !files.is_empty() && files != target.engine_files),
             ("--new-ca", recreate.new_ca && target.root.certificate == lost.root.certificate),
             ("--new-user-keys", recreate.new_user_keys && keeps_user_key),
+            ("--prune", recreate.prune && keeps_undeclared_user),
         ]);
         if ignored.is_empty() {
             return Ok(());

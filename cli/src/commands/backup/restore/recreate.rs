@@ -17,6 +17,7 @@ use forest_core::signed_document::{DocumentRejection, ForestDocument};
 use forest_core::spec::{EngineSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;
 
+use super::users::select_users;
 use super::{RestoreBackupArgs, RestoreOperation};
 use crate::args::{EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::cache::ArtifactCache;
@@ -49,6 +50,12 @@ pub struct RecreateForestArgs {
     /// Generate new keys for the users whose keys morpheus has generated, instead of accepting their old ones
     #[arg(long)]
     pub new_user_keys: bool,
+    /// Leave out the users that the backup has and the spec file lacks
+    #[arg(long)]
+    pub prune: bool,
+    /// Bring those users back, except for any that this computer has seen removed
+    #[arg(long, conflicts_with = "prune")]
+    pub keep_undeclared: bool,
     /// Plant a local NimsForest although it accepts NATS clients from the whole network without a password
     #[arg(long)]
     pub accept_exposure: bool,
@@ -72,7 +79,7 @@ pub(super) async fn recreate_if_lost(
         return Ok(None);
     }
 
-    let document = read_unsealed_document(backup, cx)?;
+    let mut document = read_unsealed_document(backup, cx)?;
     let Some(kind) = document.spec.provider else {
         let message =
             format!("cannot recreate {}, because the spec in its backup names no provider", args.forest.id);
@@ -81,6 +88,10 @@ pub(super) async fn recreate_if_lost(
     };
     args.recreate.binaries.require_machines_apply(Some(kind))?;
     restore.require_same_provider(kind)?;
+    if args.recreate.prune && args.forest.spec.is_none() {
+        let message = "--prune needs a spec file with the users to keep; nothing was changed";
+        return Err(CliError::usage(message).with_next("pass the file in place of the forest's name"));
+    }
     let provider = &dispatch::open_provider(kind, &args.forest.id, load_config(cx)?.engine, cx)?;
 
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
@@ -114,17 +125,15 @@ pub(super) async fn recreate_if_lost(
 
     let options =
         ExecutionOptions { binaries, timeout: recreate.timeout, ..ExecutionOptions::with_dry_run(*dry_run) };
-    let inputs = NewForestInputs {
-        launch_options: EngineEnvAndFileArgs {
-            files: recreate.files.clone(),
-            ..EngineEnvAndFileArgs::default()
-        },
-        accept_exposure: recreate.accept_exposure,
-        lost: Some(&document),
-    };
     let mut change = Change::open_or_create(provider, &forest.id, cx, options).await?;
     // The machines follow from the backup, so the operator must confirm them.
     change.source = ChangeSource::File { prune: true };
+
+    // Opening an interrupted recreation has shown this machine which logins that one has left out.
+    select_users(&mut document, args, &mut change)?;
+    spec.default_account.clone_from(&document.spec.default_account);
+    spec.accounts.clone_from(&document.spec.accounts);
+    spec.hetzner.ssh_keys.clone_from(&document.spec.hetzner.ssh_keys);
 
     if spec.engine.kind == Some(EngineKind::Nimsforest) && change.executor.is_new {
         find_nimsforest(&mut change, &document)?;
@@ -138,6 +147,14 @@ pub(super) async fn recreate_if_lost(
         key.add_to(&mut spec.hetzner.ssh_keys);
     }
 
+    let inputs = NewForestInputs {
+        launch_options: EngineEnvAndFileArgs {
+            files: recreate.files.clone(),
+            ..EngineEnvAndFileArgs::default()
+        },
+        accept_exposure: recreate.accept_exposure,
+        lost: Some(&document),
+    };
     change.plant(spec, &inputs).await?;
     if recreate.new_user_keys {
         change.target.document.user_credentials.retain(|_, credentials| credentials.generated_key.is_none());

@@ -211,6 +211,11 @@ impl<'a> Change<'a> {
                 self.observed.backups =
                     backups_of_created_streams(forest.provider.registry_client(), document, compared);
             }
+            // A repair must first bring the nodes back, whatever is missing.
+            if compared.is_err() || self.observed.is_for_repair() {
+                let declared = self.observed.document.spec.declared_streams();
+                self.executor.inputs.expected_streams = declared.map(|stream| stream.stream_name()).collect();
+            }
             self.observed.declarations = Some(compared);
         }
 

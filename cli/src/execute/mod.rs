@@ -127,6 +127,8 @@ pub(crate) struct LocalInputs<'a> {
     pub(crate) backup: Option<Rc<OpenedBackup>>,
     /// The ssh keys in the file that `apply` has read. They must never come from a signed document or a backup.
     pub(crate) ssh_keys_of_file: Vec<AuthorizedKey>,
+    /// The streams that the forest should have, if the plan could not make sure that none of them has to be restored.
+    pub(crate) expected_streams: Vec<String>,
     /// The streams that the plan shows as replaced from a backup.
     replaced_streams: Vec<String>,
     /// Whether the plan's restore takes over an unfinished one, which may have deleted streams.

@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use forest_basics::id::ForestId;
+use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
+use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::output::PromoteOutput;
 use forest_core::rpc;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_core::spec::MachineProviderKind;
-use forest_core::streams::BalancePlan;
 use forest_core::streams::declared::{DeclarationRefusal, RemovedDeclaration};
 use forest_core::streams::restore::RestoreReport;
 use forest_core::streams::verification::{StreamVerification, VerificationOutcome, VerificationReport};
+use forest_core::streams::{BalancePlan, format_name_list};
 use futures::future::try_join_all;
 
 use crate::error::CliError;
@@ -22,6 +23,7 @@ use crate::execute::rotation::{ClientCaBundleReport, await_new_root};
 use crate::execute::sequence_gaps::advance_stream;
 use crate::execute::{ExecutionResults, Executor, ssh_keys};
 use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
+use crate::observe::backup::backups_of_created_streams;
 use crate::observe::backup::instances::existing_backups_warning;
 use crate::observe::node_result::{NodeResultStatus, PerNodeCommandResult};
 use crate::plan::declarations::comparison_request;
@@ -164,6 +166,7 @@ async fn apply_declarations(
     let node = forest.select_working_node("apply the declared streams").await?;
     let planned = comparison_request(&executor.document, removed);
     progress.set_status(node.as_str(), "applying the declared streams");
+    require_no_lost_stream(executor, &node, &planned).await?;
     let request = rpc::ApplyDeclarations { planned, accepted: executor.announced.clone() };
     let refusals = forest.call(&node, request, progress).await?;
     progress.clear();
@@ -176,6 +179,36 @@ async fn apply_declarations(
         forest.call(&target.node, request, &mut ProgressReporter::silent()).await
     });
     try_join_all(waits).await.map(drop)
+}
+
+/// Fails if `planned` would create one of the expected streams empty, although a backup has it.
+async fn require_no_lost_stream(
+    executor: &Executor<'_>,
+    node: &NodeId,
+    planned: &rpc::PlanDeclarations,
+) -> Result<(), CliError> {
+    let Executor { forest, document, inputs, options, .. } = executor;
+    if inputs.expected_streams.is_empty() || options.safety.accept_data_loss {
+        return Ok(());
+    }
+
+    let compared = forest.call(node, planned.clone(), &mut ProgressReporter::silent()).await?;
+    let mut backups = backups_of_created_streams(executor.share(), document, &compared);
+    backups.retain(|stream, _| inputs.expected_streams.contains(stream));
+    let Some(newest) = backups.values().max().cloned() else { return Ok(()) };
+    backups.retain(|_, backup| *backup == newest);
+
+    let streams: Vec<_> = backups.into_keys().collect();
+    let message = format!(
+        "stopped before the declared streams, because {} would be created empty, although backup {newest} has a copy",
+        format_name_list(&streams)
+    );
+    let restore = RemedyAction::Restore { backup: newest.to_string(), streams };
+    let next = format!(
+        "{} first; to give the messages up instead, add --accept-data-loss",
+        Remedy::run(document.forest.as_str(), restore).next
+    );
+    Err(CliError::new(Reason::DataAtRisk, message).with_next(next))
 }
 
 /// Fails with all `refusals`, each at its position in the spec file, and with the `outcome` of the command.

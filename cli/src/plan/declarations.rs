@@ -302,16 +302,16 @@ impl Planner<'_> {
     }
 
     /// Warns of the streams that are created empty although a backup has them. That is a loss for each one that the forest
-    /// should have had, unless an interrupted command has yet to create it.
+    /// should have had. A repair is not refused for it, and stops only when it comes to the streams.
     fn guard_backed_up_streams(&mut self) {
         let Self { target, observed, .. } = *self;
         let mut by_backup = BTreeMap::<_, Vec<_>>::new();
         for (stream, backup) in &observed.backups {
             by_backup.entry(backup.to_string()).or_default().push(stream.clone());
         }
-        let is_resumed = self.resumes_declarations();
         let is_missing = |stream: &&String| {
-            !is_resumed && observed.document.spec.declared_streams().any(|old| old.stream_name() == **stream)
+            !observed.is_for_repair()
+                && observed.document.spec.declared_streams().any(|old| old.stream_name() == **stream)
         };
 
         for (backup, streams) in by_backup {

@@ -38,10 +38,9 @@ pub struct GlobalArgs {
 }
 
 /// The access policy for the NATS monitoring port (8222) of new machines.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum MonitoringPortAccess {
     /// Reachable from the forest's own nodes, and from the address from which the forest was planted
-    #[default]
     Operator,
     /// Reachable from any address
     Open,

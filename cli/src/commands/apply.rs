@@ -173,6 +173,7 @@ impl ApplyOperation<'_> {
             timeout,
             binaries,
             accept_open_webhooks: self.args.accept_exposure,
+            opens_monitoring_port: false,
             spec_source: Some(Arc::clone(&self.source)),
         }
     }

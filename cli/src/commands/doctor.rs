@@ -237,6 +237,7 @@ async fn collect_node_state(http: &NodeProbeHttpClient, probe: &NodeProbeResult)
     let endpoints = [
         (health_port, "health"),
         (health_port, "events"),
+        (health_port, "streams"),
         (monitor_port, "varz"),
         (monitor_port, "routez"),
         (monitor_port, "jsz?accounts=true&streams=true&consumers=true&config=true"),

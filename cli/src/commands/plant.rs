@@ -85,8 +85,8 @@ pub struct PlantForestArgs {
     /// Name of the forest (default: a generated name)
     #[arg(long, value_name = "NAME", value_parser = args::parse_forest_name)]
     pub name: Option<ForestId>,
-    /// Access to the unauthenticated NATS monitoring port (8222) of remote machines: for the forest's nodes and
-    /// your current address (operator, the default), for any address (open), or only for the nodes (closed)
+    /// Access to the unauthenticated NATS monitoring port (8222) of remote machines: only for the forest's nodes
+    /// (closed, the default), also for your current address (operator), or for any address (open)
     #[arg(long, value_name = "operator|open|closed", hide_possible_values = true)]
     pub monitoring: Option<MonitoringPortAccess>,
     /// When the servers sync messages to disk: always, before each acknowledgement (default), or at an interval
@@ -177,6 +177,7 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
     let options = ExecutionOptions {
         timeout: args.timeout,
         binaries: binaries.clone(),
+        opens_monitoring_port: args.monitoring == Some(MonitoringPortAccess::Operator),
         ..ExecutionOptions::with_dry_run(args.dry_run)
     };
     let mut change = Change::open_or_create(&provider, &forest, cx, options).await?;

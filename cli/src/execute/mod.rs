@@ -106,6 +106,9 @@ pub(crate) struct ExecutionOptions {
     /// Whether the plan may open a webhook to everyone without a secret or a random path.
     #[arg(skip)]
     pub(crate) accept_open_webhooks: bool,
+    /// Whether a new forest opens its monitoring port to this machine.
+    #[arg(skip)]
+    pub(crate) opens_monitoring_port: bool,
     /// The file that `apply` has read.
     #[arg(skip)]
     pub(crate) spec_source: Option<Arc<SpecSource>>,

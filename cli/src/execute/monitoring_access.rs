@@ -1,4 +1,4 @@
-//! Opens the NATS monitoring port of a new forest to the machine that plants it.
+//! Opens the NATS monitoring port of a new forest to the machine that plants it with `--monitoring operator`.
 //!
 //! Behind NAT, this machine does not know its own public address, so the nodes are asked for it over TLS. That happens
 //! only before the forest has served anyone, because a compromised node could name any address.

@@ -64,8 +64,9 @@ pub(super) async fn start_nodes(
     let timeout = executor.options.timeout.limit;
     let mut outcomes = executor.forest.wait_until_ready(created, criteria.clone(), timeout, progress).await?;
 
-    if record.status == ForestLifecycleStatus::Provisioning
-        && executor.document.spec.monitoring_from.is_none()
+    if executor.options.opens_monitoring_port
+        && record.status == ForestLifecycleStatus::Provisioning
+        && executor.document.spec.monitoring_from.as_ref().is_none_or(Vec::is_empty)
         && unhealthy_nodes_error(&outcomes).is_none()
     {
         allow_this_machine(executor, &targets).await?;

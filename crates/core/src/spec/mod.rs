@@ -145,8 +145,7 @@ pub struct ForestSpec {
     #[schemars(extend("x-type" = "map of accounts"))]
     pub accounts: BTreeMap<String, AccountSpec>,
     /// Networks besides the forest's nodes that may read the NATS metrics and the NATS monitoring port, which have no
-    /// authentication. `[]` allows none, and `[any]` everyone. Default: the current networks, and for a new forest the
-    /// address that it is planted from.
+    /// authentication. `[]` allows none, and `[any]` everyone. Default: the current networks, and none for a new forest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(extend("x-type" = "list of networks"))]
     pub monitoring_from: Option<Vec<String>>,

@@ -70,7 +70,7 @@ fn lists_address(certificate: &[u8], address: Ipv6Addr) -> bool {
 #[ignore = "slow: make test-slow"]
 fn default_forest_reveals_no_stream_name_subject_or_node_address_to_an_outside_host() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    plant(&cli, &["--nodes", "2"]).assert_exit_code(0);
+    plant(&cli, &["--nodes", "2", "--monitoring", "operator"]).assert_exit_code(0);
     cli.run(&["user", "add", "grove", "shop", "--publish", "canary.>"]).assert_exit_code(0);
     let network = cloud.network();
     let servers = cloud.server_hosts();
@@ -273,7 +273,7 @@ fn enabled_protocols_are_open_to_the_client_networks_on_the_node_and_in_the_clou
 fn forged_load_without_tls_makes_auto_grow_add_no_node() {
     let responses = FakeAgentResponses { forged_cpu: Some(99.0), ..FakeAgentResponses::healthy() };
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::FakeAgent(responses));
-    plant(&cli, &["small"]).assert_exit_code(0);
+    plant(&cli, &["small", "--monitoring", "operator"]).assert_exit_code(0);
     cloud.register_members("grove");
 
     let report = cli.run(&["grow", "grove", "--auto", "-v"]).assert_exit_code(0);

@@ -221,7 +221,7 @@ fn cloud_firewall_follows_the_forests_servers_and_client_networks() {
         rules.as_array().unwrap().iter().find(|rule| rule["port"] == port).unwrap()["source_ips"].clone()
     };
     let networks = || values(&cloud, "servers", "/public_net/ipv6/ip");
-    run_command(&mut plant(&cli, &["--nodes", "2", "--monitoring", "closed"])).assert_exit_code(0);
+    run_command(&mut plant(&cli, &["--nodes", "2"])).assert_exit_code(0);
     assert_eq!([sources("6222"), sources("8222")], [json!(networks()), json!(networks())]);
     assert_eq!(sources("4224"), json!(["0.0.0.0/0", "::/0"]));
 

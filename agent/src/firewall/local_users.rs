@@ -1,11 +1,13 @@
-//! Decides which Unix users may use the ports that have no password. The module is pure.
+//! Decides which Unix users may use the ports that have no password. Only [`read_operator_logins`] does I/O.
 //!
 //! The admin server uses the witness's ports, and NimsForest's proxy uses `listen.client`. The temporary server of a
 //! verification needs no rule, because it requires a random password.
 
 use std::collections::BTreeSet;
+use std::fs;
 
 use forest_core::health::LocalUsersReport;
+use forest_core::node_files::OPERATOR_LOGINS_PATH;
 use forest_host::service_user::find_in_passwd;
 
 use crate::config::AgentSettings;
@@ -13,6 +15,15 @@ use crate::servers::engine::EngineProperties;
 use crate::servers::engine::nimsforest::random_port::ClosedPortRange;
 
 const ROOT_UID: u32 = 0;
+
+/// Returns the operators' ssh logins. A machine on which they log in as root has no such file.
+pub fn read_operator_logins() -> Vec<String> {
+    fs::read_to_string(OPERATOR_LOGINS_PATH)
+        .unwrap_or_default()
+        .split_whitespace()
+        .map(str::to_owned)
+        .collect()
+}
 
 /// The users whose connections are rejected, by user ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,11 +50,12 @@ pub struct LocalUserPolicy {
 }
 
 impl LocalUserPolicy {
-    /// Returns the policy for the `listed` users of the spec, or `None` if it rejects no user. `passwd` is the text of
-    /// `/etc/passwd`.
+    /// Returns the policy for the `listed` users of the spec and the operators' `logins`, or `None` if it rejects no user.
+    /// `passwd` is the text of `/etc/passwd`.
     pub fn new(
         settings: &AgentSettings,
         listed: Option<&[String]>,
+        logins: &[String],
         passwd: &str,
         agent_uid: u32,
     ) -> Option<Self> {
@@ -53,7 +65,7 @@ impl LocalUserPolicy {
         // An ingress server that shares its user with the agent or the engine cannot be told apart from them.
         let ingress = settings.ingress.user.as_ref().and_then(uid_of).filter(|uid| !allowed.contains(uid));
         let allowed_uid_of = |user: &String| uid_of(user).filter(|uid| Some(*uid) != ingress);
-        allowed.extend(listed.into_iter().flatten().filter_map(allowed_uid_of));
+        allowed.extend(listed.into_iter().flatten().chain(logins).filter_map(allowed_uid_of));
 
         // A route gives access to all messages too, but the ingress server cannot work without one.
         let rejected_routes = if listed.is_some() && !EngineProperties::of(settings).secures_routes {
@@ -81,6 +93,7 @@ impl LocalUserPolicy {
                     .filter(|user| allowed_uid_of(user).is_none())
                     .cloned()
                     .collect(),
+                logins: logins.iter().filter(|user| allowed_uid_of(user).is_some()).cloned().collect(),
             }),
         })
     }
@@ -107,7 +120,7 @@ mod tests {
 
     fn policy(kind: &str, ingress: &str, listed: Option<&[String]>) -> Option<LocalUserPolicy> {
         let yaml = format!("engine: {{ kind: {kind}, user: engine }}\ningress: {{ user: {ingress} }}\n");
-        LocalUserPolicy::new(&settings(&yaml), listed, PASSWD, ROOT_UID)
+        LocalUserPolicy::new(&settings(&yaml), listed, &[], PASSWD, ROOT_UID)
     }
 
     #[test]
@@ -117,6 +130,15 @@ mod tests {
         assert_eq!(policy.rejected_clients, RejectedUsers::AllExcept([0, 10, 12, 13].into()));
         assert_eq!(policy.rejected_routes, Some(RejectedUsers::AllExcept([0, 10, 11, 12, 13].into())));
         assert_eq!(policy.report.unwrap().without_access, listed[2..]);
+    }
+
+    #[test]
+    fn empty_list_admits_only_root_the_engine_and_the_logins_that_exist() {
+        let settings = settings("engine: { user: engine }\n");
+        let logins = ["app", "deleted"].map(String::from);
+        let policy = LocalUserPolicy::new(&settings, Some(&[]), &logins, PASSWD, ROOT_UID).unwrap();
+        assert_eq!(policy.rejected_clients, RejectedUsers::AllExcept([0, 10, 12].into()));
+        assert_eq!(policy.report.unwrap().logins, ["app"]);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_core::node_files::OPERATOR_LOGINS_PATH;
 use forest_host::file_events::FileChangeSubscriber;
 use forest_host::service_user::PASSWD_PATH;
 use futures::FutureExt as _;
@@ -156,7 +157,7 @@ fn step_input_paths(settings: &AgentSettings) -> Vec<PathBuf> {
     files.extend(settings.standby_binary().map(|binary| binary.path));
     files.extend(engine.launch_options.env_file.clone());
     if settings.firewall.manage {
-        files.extend([UFW_CONF_PATH, PASSWD_PATH].map(PathBuf::from));
+        files.extend([UFW_CONF_PATH, PASSWD_PATH, OPERATOR_LOGINS_PATH].map(PathBuf::from));
     }
 
     let mut paths = vec![

@@ -22,7 +22,6 @@ use crate::commands::change::{
 };
 use crate::commands::plant::client_hint;
 use crate::commands::user::permissions::add_command;
-use crate::config::operator_key::backup_key_notice;
 use crate::config::{SpecSource, load_spec};
 use crate::error::CliError;
 use crate::execute::{ExecutionOptions, server_options};
@@ -264,7 +263,6 @@ impl ApplyOperation<'_> {
 
     /// Makes the spec the target, in place of any earlier one, and returns its plan.
     async fn plan(&self, change: &mut Change<'_>, trust: SpecTrust) -> Result<Plan, CliError> {
-        let cx = change.executor.cx;
         // A download is never run, so its checks need not wait.
         let names_server = matches!(self.spec.engine.binary, Some(BinaryLocation::File(_)))
             || self.spec.engine.standby_binary.is_some();
@@ -294,9 +292,6 @@ impl ApplyOperation<'_> {
                 "only this machine gets the keys of {}; in CI, give each user `keys` or a `password`",
                 format_name_list(&generated)
             ));
-        }
-        if self.spec.backup.is_some() && self.spec.backup != change.observed.document.spec.backup {
-            change.target.summary.notes.push(backup_key_notice(cx.config_path, cx.env));
         }
 
         change.plan().await

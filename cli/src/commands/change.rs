@@ -233,6 +233,11 @@ impl<'a> Change<'a> {
             named::require_binaries_used(&self.named, &plan.document)?;
         }
 
+        let spec = &plan.document.spec;
+        if spec.keeps_backups() && spec.backup != self.observed.document.spec.backup {
+            let cx = self.executor.cx;
+            plan.summary.notes.push(operator_key::backup_key_notice(cx.config_path, cx.env));
+        }
         self.note_backups_of_losses(&mut plan.summary);
         // The name alone is no reason to sign a new document.
         if let Some(name) = &self.spec_file

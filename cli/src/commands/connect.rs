@@ -20,14 +20,17 @@ use tokio::time::Instant;
 use crate::commands::user::required_login_command;
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::machines::discovery::LocatedForest;
 use crate::sanitize;
 use crate::transport::TunnelUse;
-use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
+use crate::transport::probe::{NodeProbeAddress, NodeProbeResult, reports};
 use crate::ui::{CliCommandResult, CommandResult, Ui};
 
 const CLIENT_PORT: u16 = 4222;
 /// Maximum wait for the SSH tunnel to accept connections.
 const TUNNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum wait for a node to admit a new login.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks of whether the SSH tunnel is up.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for the rest of ssh's stderr after ssh has exited.
@@ -107,6 +110,9 @@ impl ConnectToForestCommandArgs {
             return Ok(self.build_output(&target, address, None));
         };
 
+        if let Some(login) = transport.admit_login().await? {
+            await_admission(&forest, &target, &login, cx.ui).await;
+        }
         if cx.ui.is_machine_readable() {
             return Ok(self.build_output(&target, address, Some(&command_argv(&tunnel))));
         }
@@ -153,6 +159,22 @@ impl ConnectToForestCommandArgs {
             target.node
         );
         CliCommandResult::new(&output, text)
+    }
+}
+
+/// Waits until the node's firewall lets the Unix user `login` through, and warns if it does not.
+async fn await_admission(forest: &LocatedForest<'_>, target: &NodeProbeAddress, login: &str, ui: &Ui) {
+    let require_admitted = |probes: &[NodeProbeResult]| {
+        let mut limits = reports(probes).filter_map(|report| report.local_users.as_ref());
+        if limits.all(|limit| limit.admitted().any(|user| user == login)) { Ok(()) } else { Err(()) }
+    };
+    let wait = forest.await_probes(std::slice::from_ref(target), ADMISSION_TIMEOUT, require_admitted);
+    if wait.await.is_err() {
+        ui.print_warning(&format!(
+            "{} does not admit your login {} yet; if clients are refused, list it under clients.local_users in the spec",
+            target.node,
+            sanitize::line(login)
+        ));
     }
 }
 

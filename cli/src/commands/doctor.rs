@@ -1,6 +1,9 @@
 //! `morpheus doctor`: lists the problems of a forest with their remedies, the most urgent first. It can also write a
 //! support bundle with the state and logs of all nodes.
 
+mod key_copy;
+
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::ops::ControlFlow;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -9,9 +12,10 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use forest_basics::reason::Reason;
 use forest_basics::redact::Redactor;
+use forest_basics::sanitize;
 use forest_basics::time::rfc3339;
 use forest_core::diagnosis::{Diagnosis, ForestState, Problem};
-use forest_core::health::BackupHealthReport;
+use forest_core::health::{BackupHealthReport, LocalUsersReport};
 use forest_core::streams::StreamProblem;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
@@ -42,7 +46,8 @@ use crate::ui::{CliCommandResult, CommandResult, pluralize, print_stderr};
 pub struct DoctorArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
-    /// Stop reporting lost messages, replicas and backups, and disks that were not wiped; a later loss is reported again
+    /// Stop reporting lost messages, replicas and backups, and disks that were not wiped; a later loss is reported again.
+    /// Without such a loss, confirm that you have copied your operator key
     #[arg(long)]
     pub acknowledge: bool,
     /// Write a support bundle with the nodes' state and recent logs to a new file; passwords, keys and
@@ -76,8 +81,7 @@ impl DoctorArgs {
         let share = provider.registry_client();
         let id = &opened.record.id;
         if self.acknowledge {
-            Box::pin(super::change::move_unavailable_share(&opened, cx)).await?;
-            acknowledge_losses(&opened.locate().await, cx.ui).await?;
+            Box::pin(acknowledge(&opened, cx)).await?;
         }
 
         let mut examination = Examination::read_until_settled(&opened, cx.ui).await?;
@@ -94,8 +98,11 @@ impl DoctorArgs {
         let state = examination.state();
         let diagnosis = examination.diagnose().require_certainty(id.as_str());
         let rotation = Vec::from_iter(examination.document().and_then(rotation_note));
-        let notes = [examination.notes(), urls.notes, firewall, dns, logins, rotation, collect_notes(probes)]
-            .concat();
+        let key =
+            Vec::from_iter(examination.document().and_then(|document| key_copy::reminder(document, cx)));
+        let notes =
+            [examination.notes(), urls.notes, firewall, dns, logins, rotation, collect_notes(probes), key]
+                .concat();
 
         let mut text = render(&state, &diagnosis, &notes, cx.ui.is_verbose());
         if let Some(path) = &self.bundle {
@@ -127,6 +134,22 @@ impl DoctorArgs {
         let error = CliError::new(Reason::NotHealthy, format!("forest {id} has problems"));
         Ok(result.with_error(Some(error)))
     }
+}
+
+/// Acknowledges the losses, or else the copy of the operator key. Accepting a loss says nothing about that copy.
+async fn acknowledge(opened: &OpenedForest, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
+    super::change::move_unavailable_share(opened, cx).await?;
+    if acknowledge_losses(&opened.locate().await, cx.ui).await? {
+        return Ok(());
+    }
+
+    match opened.provider.registry_client().read_signed(&opened.record.id) {
+        Ok(document) if key_copy::acknowledge(&document, cx)? => {
+            cx.ui.print_info("acknowledged: you have a copy of your operator key");
+        }
+        _ => cx.ui.print_info("none of the nodes that respond reports a loss, so nothing was acknowledged"),
+    }
+    Ok(())
 }
 
 /// Returns the text of `doctor`.
@@ -175,7 +198,24 @@ fn collect_notes(probes: &[NodeProbeResult]) -> Vec<String> {
             nodes.join(", ")
         ));
     }
+    notes.extend(describe_local_users(probes));
     notes
+}
+
+/// Says who may connect on the nodes, because a client that the firewall rejects sees only a refused connection.
+fn describe_local_users(probes: &[NodeProbeResult]) -> Option<String> {
+    let limits: Vec<_> = probes.iter().filter_map(|probe| probe.report()?.local_users.as_ref()).collect();
+    if limits.is_empty() {
+        return None;
+    }
+
+    let others: BTreeSet<&str> = limits.into_iter().flat_map(LocalUsersReport::admitted).collect();
+    let users: Vec<_> = ["root"].into_iter().chain(others).collect();
+    Some(format!(
+        "on the nodes, port 4222 refuses all Unix users but {} and the engine's; to admit one, list it under \
+         clients.local_users in the spec",
+        sanitize::line(&users.join(", "))
+    ))
 }
 
 /// Collects the recent log lines of the nodes that are not silent. A failure is appended as an `error` entry.

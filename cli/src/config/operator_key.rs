@@ -44,16 +44,15 @@ pub fn load(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Op
     seed.map(|seed| parse(&format!("{}: {CONFIG_KEY}", path.display()), &seed.into())).transpose()
 }
 
-/// Returns the sentence that tells the operator which key their backups depend on, and where it is stored.
+/// Returns the sentence that tells the operator which key their backups depend on, and how to copy it.
 pub fn backup_key_notice(config_path: Option<&Path>, env: &EnvironmentVariables) -> String {
-    let place = match (env.get(OPERATOR_KEY_VARIABLE), locate_config(config_path, env).path) {
-        (Some(_), _) => format!("the variable {OPERATOR_KEY_VARIABLE}"),
-        (None, Some(path)) => format!("{CONFIG_KEY} in {}", path.display()),
-        (None, None) => format!("{CONFIG_KEY} in config.yaml"),
+    let source = match (env.get(OPERATOR_KEY_VARIABLE), locate_config(config_path, env).path) {
+        (Some(_), _) => format!("the value of {OPERATOR_KEY_VARIABLE}"),
+        (None, Some(path)) => format!("{}, which has {CONFIG_KEY},", path.display()),
+        (None, None) => format!("your config.yaml, which gets {CONFIG_KEY},"),
     };
     format!(
-        "backups cannot be read without an operator key or a key of backup.recipients; keep a copy of yours, {place}, away \
-         from this machine"
+        "backups cannot be read without an operator key; copy {source} to a safe place outside this machine"
     )
 }
 

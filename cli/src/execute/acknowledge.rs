@@ -22,10 +22,11 @@ use crate::ui::Ui;
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Acknowledges every loss that a node of `forest` reports now and every disk that was not wiped, and prints each one.
+/// Returns whether there was any.
 ///
 /// # Errors
 /// Fails if the document cannot be signed, or if a node still reports a loss after a minute.
-pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> Result<(), CliError> {
+pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> Result<bool, CliError> {
     let id = &forest.record.id;
     let http = forest.provider.http();
     let targets = &forest.nodes.targets;
@@ -36,8 +37,7 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
         losses.push(ReportedLoss { loss: AcknowledgedLoss::UnwipedDisk, description: disks.join(", ") });
     }
     if losses.is_empty() {
-        ui.print_info("none of the nodes that respond reports a loss, so nothing was acknowledged");
-        return Ok(());
+        return Ok(false);
     }
 
     for ReportedLoss { loss, description } in losses {
@@ -47,7 +47,7 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
 
     let require_none = |probes: &[NodeProbeResult]| reported_losses(probes).pop().map_or(Ok(()), Err);
     if forest.await_probes(targets, CONFIRMATION_TIMEOUT, require_none).await.is_ok() {
-        return Ok(());
+        return Ok(true);
     }
 
     let message = "the acknowledgement is stored, but a node has not applied it, for which it needs the share and a \

@@ -55,7 +55,7 @@ pub(super) async fn apply_settings(
     let members = &forest.probed_members();
     let restarts: Duration = members.iter().map(|_| RESTART_TIMEOUT_PER_NODE).sum();
     let needs_all_nodes =
-        revoked.is_some() || (changes_local_users && document.spec.clients.local_users.is_some());
+        revoked.is_some() || (changes_local_users && document.spec.clients.local_user_limit().is_some());
     let absence = if needs_all_nodes || changes_accounts { Absence::Unexpected } else { Absence::Tolerated };
     let wait = MemberWait { members, timeout: USER_RELOAD_TIMEOUT + restarts };
     let gaps = wait.until_each(absence, "applying the change", progress, check).await;

@@ -15,6 +15,7 @@ mod certificates;
 pub(crate) mod client_addresses;
 pub mod client_effects;
 pub(crate) mod declarations;
+pub(crate) mod defaults;
 mod encryption;
 pub(crate) mod engine_files;
 pub(crate) mod journal;

@@ -14,8 +14,10 @@ use serde_json::Value;
 use crate::clients::supplied_certificate::is_self_signed;
 use crate::error::CliError;
 use crate::observe::state::{ObservedForest, awaits_restart};
+use crate::plan::defaults::ForestDefaults;
 use crate::plan::summary::{ChangeAction, ChangeTopic, PlannedChange};
 use crate::plan::{Operation, Planner, SettingsChange, Target, limits};
+use crate::record::deployment;
 use crate::ui::{format_node_list, pluralize};
 
 /// The keys of a spec that a plan shows as changes to the forest or its nodes.
@@ -25,17 +27,6 @@ const NODE_KEYS: [&str; 6] =
 /// The keys that the plan of a new forest shows as part of its servers.
 const SERVER_KEYS: [&str; 4] =
     ["hetzner.server_type", "hetzner.server_type_fallback", "hetzner.locations", "hetzner.image"];
-
-/// The keys that protect data or keep others out, so that an outdated file must not remove them unnoticed.
-const PROTECTION_KEYS: [&str; 7] = [
-    "backup.every",
-    "backup.keep",
-    "backup.recipients",
-    "backup.to",
-    "clients.local_users",
-    "notify.heartbeat_url",
-    "notify.url",
-];
 
 impl Target {
     /// Takes the users and settings from `spec`. `certificate` holds the files that `clients.certificate` names.
@@ -51,8 +42,13 @@ impl Target {
     ) -> Result<(), CliError> {
         let stored = self.document.spec.clone();
         spec.inherit_from(&stored);
+        let defaults: ForestDefaults = deployment::section(&self.document)?;
+        self.dropped_protections = defaults.dropped_protections(&stored, &spec);
+        defaults.fill(&mut spec);
+
         require_same_engine(&spec, observed.engine_kind().or(spec.engine.kind))?;
-        if spec.clients.local_users.is_some() && spec.clients.local_users != stored.clients.local_users {
+        if spec.clients.local_user_limit().is_some() && spec.clients.local_users != stored.clients.local_users
+        {
             require_managed_firewalls(&spec, observed)?;
         }
         spec.clients.certificate = spec.clients.certificate.map(|files| files.without_directories());
@@ -94,6 +90,7 @@ impl Planner<'_> {
 
         for difference in &differences {
             let mut change = describe_difference(difference);
+            change.requires_prune |= self.target.dropped_protections.contains(&difference.key);
             if self.target.is_planting() {
                 change = describe_first_value(difference).unwrap_or(change);
             } else if let Some(effect) = difference.account_effect(before) {
@@ -101,8 +98,8 @@ impl Planner<'_> {
             }
             self.plan.summary.changes.push(change);
         }
-        let is_scheduled = after.backup.as_ref().is_some_and(|backup| backup.every.is_some());
-        self.plan.summary.plants_without_backups = self.target.is_planting() && !is_scheduled;
+        self.plan.summary.plants_without_backups =
+            self.target.is_planting() && after.backup.as_ref().is_none_or(|backup| backup.every.is_none());
         self.describe_users();
         self.describe_ports();
         self.describe_acme_terms();
@@ -113,11 +110,11 @@ impl Planner<'_> {
             self.check_accounts()?;
         }
 
-        let changes_local_users = before.clients.local_users != after.clients.local_users;
-        if changes_local_users && after.clients.local_users.is_some() {
-            self.warn("on the nodes, Unix users outside clients.local_users lose their access and their open connections; \
-                 `connect` works only if its ssh user is root or listed",
-            );
+        // A founder starts no server before it enforces the limit.
+        let changes_local_users = !self.observed.members().is_empty()
+            && before.clients.local_user_limit() != after.clients.local_user_limit();
+        if changes_local_users && after.clients.local_user_limit().is_some() {
+            self.warn("on the nodes, Unix users outside clients.local_users lose their access and their open connections");
         }
 
         if !self.target.is_planting() {
@@ -297,7 +294,7 @@ pub(crate) fn has_loaded_clients(report: &HealthReport, document: &ForestDocumen
 
 /// Returns whether the firewall of the node that sent `report` enforces the `clients.local_users` of `spec`.
 pub(crate) fn enforces_local_users(report: &HealthReport, spec: &ForestSpec) -> bool {
-    report.local_users.as_ref().map(|users| &users.listed) == spec.clients.local_users.as_ref()
+    report.local_users.as_ref().map(|users| &users.listed) == spec.clients.local_user_limit()
 }
 
 fn require_managed_firewalls(spec: &ForestSpec, observed: &ObservedForest) -> Result<(), CliError> {
@@ -372,6 +369,9 @@ fn format_setting(key: &str, value: Option<&Value>) -> String {
     match value.and_then(Value::as_str).and_then(NotifySpec::origin_of) {
         // The path of a webhook is its password.
         Some(origin) if key.starts_with("notify.") => format!("{origin}/…"),
+        _ if key == "clients.local_users" && value == Some(&Value::Array(Vec::new())) => {
+            "[] (only root, the engine and the operators)".to_owned()
+        }
         _ if key == "acme.roots" => {
             value.and_then(Value::as_str).map_or_else(|| unset.to_owned(), summarize_certificates)
         }
@@ -409,9 +409,8 @@ pub(super) fn describe_difference(
         (SpecDifferenceKind::Account, _, _) => {
             PlannedChange::new(ChangeAction::Remove, key, "with all of its streams")
         }
-        (_, before, after) => PlannedChange {
-            requires_prune: after.is_none() && PROTECTION_KEYS.contains(&key.as_str()),
-            ..PlannedChange::new(ChangeAction::Change, key, format!("{} → {}", text(before), text(after)))
-        },
+        (_, before, after) => {
+            PlannedChange::new(ChangeAction::Change, key, format!("{} → {}", text(before), text(after)))
+        }
     }
 }

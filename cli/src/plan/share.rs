@@ -143,7 +143,7 @@ impl Planner<'_> {
         }
         let problem = "scheduled backups need a target outside the forest";
         let advice = "set backup.to to a bucket in the spec";
-        if backup.every.is_some() {
+        if backup.schedule().is_some() {
             let message = format!("nothing was changed, because {problem}");
             return Err(CliError::new(Reason::BackupTargetMissing, message).with_next(advice));
         }

@@ -32,6 +32,8 @@ pub(crate) struct Target {
     pub(crate) needs_share: bool,
     /// Whether the operator has chosen NimsForest's files, variables or ports, and can therefore be asked to correct them.
     pub(crate) edits_webhooks: bool,
+    /// The keys of the protections that the operator has set earlier, and that the target gives up.
+    pub(super) dropped_protections: Vec<String>,
     pub(super) upgrade: Option<BinaryUpgrade>,
     pub(super) file_deployment: Option<FileDeployment>,
     /// The nodes whose engines are to restart.
@@ -60,6 +62,7 @@ impl Target {
             resolves_fork: false,
             needs_share: false,
             edits_webhooks: false,
+            dropped_protections: Vec::new(),
             upgrade: None,
             file_deployment: None,
             restarted: Vec::new(),

@@ -49,6 +49,11 @@ pub(crate) trait Transport {
     /// if clients on this machine can reach the node directly.
     fn tunnel_command(&self, forward: &str, tunnel_use: TunnelUse) -> Option<Command>;
 
+    /// Asks the node to admit the Unix user as which a tunnel connects there. Returns that user if it is new to the node.
+    async fn admit_login(&self) -> Result<Option<String>, CliError> {
+        Ok(None)
+    }
+
     /// Returns where the logs of the agent and its servers are read.
     fn log_source(&self, query: LogQuery) -> LogSource;
 

@@ -613,6 +613,10 @@ reasons! {
     StreamNotFaultTolerant = "stream_not_fault_tolerant",
         "to keep a stream available when a node fails, run `nats stream edit STREAM --replicas 3`, or set its num_replicas \
          if the spec declares it";
+    /// In a forest of several machines that schedules no backups, a stream has messages and only one replica. Mirrors, and
+    /// streams that the spec declares with `num_replicas: 1`, do not count.
+    StreamSingleCopy = "stream_single_copy",
+        "give the stream three replicas, or schedule backups as in docs/guides/backup.md";
     /// A consumer has been offline or without a leader for 20 seconds, although its stream works.
     ConsumerUnavailable = "consumer_unavailable",
         "bring its node back with `morpheus node repair FOREST`; if all nodes are up, look for the consumer's name in \
@@ -754,7 +758,7 @@ reasons! {
          firewall.manage to false";
     /// The spec limits the local users, but the agent does not manage this node's firewall, so every user can connect.
     LocalUsersUnenforced = "local_users_unenforced",
-        "set firewall.manage to true in agent.yaml, or remove clients.local_users from the spec";
+        "set firewall.manage to true in agent.yaml, or set clients.local_users to [any] in the spec";
     /// nft or ufw failed for another reason.
     FirewallFailed = "firewall_failed", "fix the reported error; the agent retries automatically";
 

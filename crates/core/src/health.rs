@@ -231,6 +231,17 @@ pub struct LocalUsersReport {
     pub listed: Vec<String>,
     /// The listed users that have no access, because they do not exist on the node or run its ingress server.
     pub without_access: Vec<String>,
+    /// The operators' ssh logins on this node, which have access too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub logins: Vec<String>,
+}
+
+impl LocalUsersReport {
+    /// Returns the users that have access, besides root and the engine's.
+    pub fn admitted(&self) -> impl Iterator<Item = &str> {
+        let listed = self.listed.iter().filter(|user| !self.without_access.contains(user));
+        listed.chain(&self.logins).map(String::as_str)
+    }
 }
 
 /// Summary of a server certificate.

@@ -85,7 +85,8 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
         "applied_document": null, "admission": "closed", "signed_document": null, "leader": null, "jetstream": null, "certificate": null, "ingress": null,
         "tls_ports_digest": null,
         "acme": null,
-        "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null, "local_users": null,
+        "backup": null, "oldest_held_message_seconds": null, "remote_client_port": null,
+        "local_users": {"listed": [], "without_access": []},
         "checks": {},
     });
     let keys = [

@@ -45,8 +45,8 @@ pub(crate) fn assert_no_leftovers(cloud: &SimulatedCloud) {
         .unwrap()
         .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
         .collect();
-    // These files belong to an empty registry or to Apache.
-    let permanent_files = ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
+    // Backups outlive their forest. The other files belong to an empty registry or to Apache.
+    let permanent_files = ["backups", "registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
     files.retain(|name| !permanent_files.contains(&name.as_str()));
     assert_eq!(files, [""; 0]);
 }

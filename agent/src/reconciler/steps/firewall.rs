@@ -14,7 +14,7 @@ use forest_host::service_user::read_passwd;
 
 use super::step::{StepRequest, lock_out_after_apply, lock_out_after_change};
 use crate::config::AgentSettings;
-use crate::firewall::local_users::LocalUserPolicy;
+use crate::firewall::local_users::{LocalUserPolicy, read_operator_logins};
 use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::sync::NftablesAndUfwRuleManager;
 use crate::firewall::tools::FirewallSystemOperations;
@@ -92,8 +92,9 @@ impl FirewallReconcileStep {
         run_blocking(move || {
             if listed.is_some() || settings.ingress.user.is_some() {
                 let agent_uid = rustix::process::geteuid().as_raw();
+                let logins = read_operator_logins();
                 policy.local_users =
-                    LocalUserPolicy::new(&settings, listed.as_deref(), &read_passwd()?, agent_uid);
+                    LocalUserPolicy::new(&settings, listed.as_deref(), &logins, &read_passwd()?, agent_uid);
             }
 
             if EngineProperties::of(&settings).has_fixed_client_port {
@@ -191,7 +192,7 @@ impl FirewallReconcileStep {
 
 /// Returns `clients.local_users`, if a pinned key has signed it.
 fn listed_local_users(share: &ObservedShare) -> Option<&Vec<String>> {
-    share.admitted().filter(|document| !document.is_open())?.content().spec.clients.local_users.as_ref()
+    share.admitted().filter(|document| !document.is_open())?.content().spec.clients.local_user_limit()
 }
 
 fn failed_check(fault: Fault) -> ReconcileStepCheckOutcome {

@@ -35,6 +35,7 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::ssh::revocation::inherit_revoked_machines;
 use crate::observe::state::ObservedForest;
+use crate::plan::defaults::ForestDefaults;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::tunnel::wants_tunnel;
 use crate::plan::{BinaryRoles, engine_files};
@@ -142,6 +143,7 @@ impl<'a> Change<'a> {
         }
 
         spec.provider = self.executor.forest.provider.kind();
+        self.store_defaults(&mut spec, inputs.lost)?;
         let engine = self.order_founders(&mut spec, inputs).await?;
         if inputs.lost.is_none() && self.may_expect_nimsforest(&spec, &engine) {
             self.target.summary.notes.push(NO_NIMSFOREST_NOTE.to_owned());
@@ -177,6 +179,29 @@ impl<'a> Change<'a> {
             self.set_notify_variables()?;
         }
         self.set_passwords(&source, |_| inputs.lost.is_none())
+    }
+
+    /// Gives a new forest its defaults, which are those of the `lost` one if it is recreated from that one's `spec`.
+    fn store_defaults(
+        &mut self,
+        spec: &mut ForestSpec,
+        lost: Option<&ForestDocument>,
+    ) -> Result<(), CliError> {
+        let mut defaults = ForestDefaults::for_new_forest(spec.provider);
+        if let Some(lost) = lost {
+            defaults = deployment::section(lost)?;
+            // The new forest may have another kind of share.
+            defaults.remove_from(spec);
+        }
+        // A built-in share holds no backups.
+        if self.target.document.share.is_some() {
+            defaults.backup = None;
+        }
+
+        if self.executor.is_new {
+            deployment::set(&mut self.target.document, &defaults);
+        }
+        Ok(())
     }
 
     /// Returns whether `plant cloud` has chosen nats-server without being told to. A user of the earlier morpheus

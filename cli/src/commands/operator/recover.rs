@@ -14,6 +14,7 @@ use futures::future::join_all;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::dispatch;
+use crate::plan::defaults::ForestDefaults;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::record::{ForestRecord, deployment};
 use crate::share::registry_client::takeover::{fresh_instance, recovered_instance};
@@ -162,6 +163,7 @@ impl Recovery {
         let mut next = fresh_instance(&record.id, self.first_instance, previous.as_ref(), keys, key)?;
         next.requires_tunnel |= self.requires_tunnel;
         next.spec.hetzner.ssh_keys.extend(self.ssh_key);
+        deployment::section::<ForestDefaults>(&next)?.fill(&mut next.spec);
         // The list of machines was lost with the previous document.
         if !deployment::is_planted(&next) {
             record.write_identity(&mut next);

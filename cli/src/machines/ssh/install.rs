@@ -3,6 +3,7 @@
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::keys::NodePublicKey;
+use forest_core::node_files::OPERATOR_LOGINS_PATH;
 use forest_core::node_files::agent_yaml::{
     AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSection, ShareSection,
 };
@@ -63,6 +64,16 @@ const INSTALL_AGENT_SCRIPT: &str = r#"set -e
 cp "$1" /usr/local/bin/.forest-agent.new
 mv /usr/local/bin/.forest-agent.new /usr/local/bin/forest-agent"#;
 
+/// Adds the user who has run sudo to the file `$1`, and prints that line if it is new. The agent knows only the names in
+/// /etc/passwd, so any other user is listed by its ID.
+const RECORD_LOGIN_SCRIPT: &str = r#"set -e
+login=${SUDO_UID:-0}
+[ "$login" != 0 ] || exit 0
+! cut -d: -f1 /etc/passwd | grep -qxF -- "$SUDO_USER" || login=$SUDO_USER
+! grep -qsxF -- "$login" "$1" || exit 0
+echo "$login" >>"$1"
+echo "$login""#;
+
 /// Makes a running agent read agent.yaml again. systemd restarts it, and the new agent adopts the running engine.
 const RESTART_AGENT_SCRIPT: &str = r#"systemctl is-active --quiet forest-agent || exit 0
 systemctl kill --kill-who=main --signal=KILL forest-agent"#;
@@ -83,13 +94,19 @@ rm -rf /etc/morpheus/storagebox.password "$state"/secrets.* "$state"/signed-docu
 [ ! -d "$run" ] || find "$run" -mindepth 1 -maxdepth 1 ! -name 'children*' -exec rm -rf {} + || status=1
 [ $status = 0 ] || exit 1
 [ "$1" != keep-agent ] || exit 0
-rm -rf "$run" /etc/morpheus/node-info.json "$config" "$agent" "$agent.before" || exit 1
+rm -rf "$run" /etc/morpheus/node-info.json /etc/morpheus/operator-logins "$config" "$agent" "$agent.before" || exit 1
 rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
 impl SshConnection {
     /// Atomically writes a file on the machine.
     pub(super) async fn write_file(&self, path: &str, mode: &str, bytes: &[u8]) -> Result<(), CliError> {
         self.run_script(WRITE_FILE_SCRIPT, &[path, mode, &bytes.len().to_string()], bytes).await.map(drop)
+    }
+
+    /// Lists the user of this connection among the operators' logins. Returns it, unless it is root or was listed already.
+    pub(super) async fn record_login(&self) -> Result<Option<String>, CliError> {
+        let printed = self.run_script(RECORD_LOGIN_SCRIPT, &[OPERATOR_LOGINS_PATH], b"").await?;
+        Ok(printed.split_whitespace().next().map(str::to_owned))
     }
 
     /// Sends `request` to the forest-agent at the path `agent`.
@@ -181,6 +198,7 @@ impl SshProvider {
             }
         }
         plan.write_config(config).await?;
+        connection.record_login().await?;
         connection.run_script(INSTALL_AGENT_SCRIPT, &[&agent], b"").await?;
         connection.call(AGENT_PATH, ShowKey).await
     }

@@ -28,6 +28,7 @@ const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 /// The connection to a machine whose identity has been checked.
 pub(super) struct SshTransport(pub(super) Arc<SshConnection>);
 
+#[async_trait(?Send)]
 impl Transport for SshTransport {
     fn rpc_command(&self) -> Command {
         self.0.root_command(&RPC_COMMAND_LINE)
@@ -39,6 +40,10 @@ impl Transport for SshTransport {
 
     fn tunnel_command(&self, forward: &str, tunnel_use: TunnelUse) -> Option<Command> {
         Some(self.0.tunnel_command(&forwarding_options(forward), tunnel_use == TunnelUse::Print))
+    }
+
+    async fn admit_login(&self) -> Result<Option<String>, CliError> {
+        self.0.record_login().await
     }
 
     fn log_source(&self, query: LogQuery) -> LogSource {

@@ -2,11 +2,15 @@
 
 use forest_basics::binary::EngineKind;
 use forest_basics::reason::Reason;
+use forest_core::health::HealthCheckName;
+use forest_core::spec::MachineProviderKind;
 
 use super::model::{ModelForest, Power, apply, node, plan_edit, spec};
 use crate::machines::NodeMachine;
+use crate::plan::defaults::ForestDefaults;
 use crate::plan::summary::PlannedChange;
 use crate::plan::{Operation, Plan, Target};
+use crate::record::deployment;
 
 fn plan(forest: &ModelForest, keys: &str) -> Result<Plan, Reason> {
     plan_edit(&forest.observe(), &apply(keys)).map_err(|error| error.reason)
@@ -181,6 +185,61 @@ notify: { url: 'https://example.org/a', heartbeat_url: 'https://example.org/b' }
         ]
     );
     assert_eq!(pruned(&protected.replace("6h", "1d").replace("org/a", "org/c")), [""; 0]);
+}
+
+/// Returns the changes from the keys `before` to those `after` in a forest with the defaults of a remote one.
+fn changes_with_defaults(before: &str, after: &str) -> Vec<String> {
+    let mut forest = ModelForest::of(1);
+    let defaults = ForestDefaults::for_new_forest(Some(MachineProviderKind::Hetzner));
+    deployment::set(&mut forest.document, &defaults);
+    forest.document.spec = spec(before);
+    defaults.fill(&mut forest.document.spec);
+
+    let describe = |change: PlannedChange| {
+        let flag = if change.requires_prune { " (--prune)" } else { "" };
+        format!("{}: {}{flag}", change.subject, change.detail)
+    };
+    let mut observed = forest.observe();
+    let report = observed.nodes.get_mut(&node(1)).unwrap().report.as_mut().unwrap();
+    report.checks[HealthCheckName::FirewallRules].observed_value = 1.into();
+    plan_edit(&observed, &apply(after)).unwrap().summary.changes.into_iter().map(describe).collect()
+}
+
+#[test]
+fn file_that_omits_the_defaults_keeps_them_and_one_key_turns_each_off() {
+    assert_eq!(changes_with_defaults("", ""), [""; 0]);
+    assert_eq!(
+        changes_with_defaults("", "backup: { every: never }\nclients: { local_users: [any] }"),
+        [
+            "backup.every: 1d → never",
+            "backup.keep: 7 → (default)",
+            "clients.local_users: [] (only root, the engine and the operators) → [any]"
+        ]
+    );
+}
+
+#[test]
+fn own_protection_returns_to_the_default_or_is_turned_off_only_with_prune() {
+    assert_eq!(
+        changes_with_defaults("backup: { every: 6h, keep: 9 }\nclients: { local_users: [shop] }", ""),
+        [
+            "backup.every: 6h → 1d (--prune)",
+            "backup.keep: 9 → 7 (--prune)",
+            "clients.local_users: [shop] → [] (only root, the engine and the operators) (--prune)"
+        ]
+    );
+    let daily = "backup: { every: 1d }";
+    assert_eq!(changes_with_defaults(daily, ""), ["backup.keep: (default) → 7 (--prune)"]);
+    assert_eq!(
+        changes_with_defaults(daily, "backup: { every: never }"),
+        ["backup.every: 1d → never (--prune)"]
+    );
+    assert_eq!(changes_with_defaults("backup: { every: 6h }", daily), ["backup.every: 6h → 1d"]);
+}
+
+#[test]
+fn forest_without_defaults_gets_none_and_never_stores_any_as_a_user() {
+    assert_eq!(changes("", "clients: { local_users: [any] }").unwrap(), []);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count, is_
 
 /// Maximum number of names in a description.
 pub(super) const MAX_DESCRIBED_NAMES: usize = 3;
+const SCHEDULE_BACKUPS: &str = "schedule backups as in docs/guides/backup.md";
 
 impl StreamProblem {
     /// Returns the problem of the nodes whose stores are on a disk that is low on space. Each node measures its own.
@@ -76,7 +77,7 @@ impl StreamProblem {
     #[must_use]
     pub fn afflicts(&self, object: &str) -> bool {
         let is_of_space = matches!(self.noun_and_predicate().0, "store" | "disk" | "account");
-        if self.is_notice() || is_of_space {
+        if self.is_notice() || is_of_space || self.reason.known() == Some(Reason::StreamSingleCopy) {
             return false;
         }
 
@@ -107,6 +108,9 @@ impl StreamProblem {
             Some(Reason::StreamReplicaDown) => ("stream", format!("{has} a replica that is not running")),
             Some(Reason::StreamUnderReplicated) => ("stream", format!("{is} under-replicated")),
             Some(Reason::StreamNotFaultTolerant) => ("stream", format!("{has} fewer than three replicas")),
+            Some(Reason::StreamSingleCopy) => {
+                ("stream", format!("{has} one replica and no scheduled backup"))
+            }
             Some(Reason::StreamClosed) => ("stream", format!("{is} closed by an unfinished restore")),
             Some(Reason::StreamRolledBack) => ("stream", format!("{has} lost acknowledged messages")),
             Some(Reason::StreamUnreadable) => ("stream", format!("{is} in an unknown state")),
@@ -177,6 +181,7 @@ impl StreamProblem {
                 | Reason::StreamUnderReplicated
                 | Reason::StreamNotFaultTolerant,
             ) => "applications work, but the failure of one node can stop them",
+            Some(Reason::StreamSingleCopy) => "the loss of one machine would lose the messages",
             Some(Reason::ConsumerAhead | Reason::MirrorAhead) => "new messages are skipped",
             Some(Reason::StreamRolledBack) => "new messages can get the sequence numbers of lost ones",
             Some(Reason::StreamDiverged) => "messages can disappear or change when the leader changes",
@@ -225,6 +230,12 @@ impl StreamProblem {
             Reason::StreamNotFaultTolerant => {
                 change("set num_replicas to 3", "stream edit STREAM --replicas 3")
             }
+            Reason::StreamSingleCopy if facts.fixed => manual(SCHEDULE_BACKUPS),
+            Reason::StreamSingleCopy if facts.missing_nodes > 0 => {
+                manual(&format!("{SCHEDULE_BACKUPS}, or add a third node and give the stream three replicas"))
+            }
+            Reason::StreamSingleCopy => change("set num_replicas to 3", "stream edit STREAM --replicas 3")
+                .followed_by(&format!(", or {SCHEDULE_BACKUPS}")),
 
             Reason::StreamFull => change("raise max_bytes", "stream edit STREAM --max-bytes SIZE"),
             Reason::LimitReached => match (facts.limit.as_deref(), &facts.spec_key) {

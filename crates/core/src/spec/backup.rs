@@ -19,12 +19,14 @@ const DEFAULT_KEEP: usize = 14;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct BackupSpec {
-    /// Time between two backups, such as `30m`, `6h` or `1d`. Default: no backups are scheduled.
+    /// Time between two backups, such as `30m`, `6h` or `1d`, or `never`. Default: `1d` for a forest that was planted on
+    /// remote machines with a share that is not built in, and otherwise `never`.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(with = "Option<String>", example = &"6h")]
-    #[schemars(extend("x-remedy" = "use a duration from 1s to 365d, such as 6h"))]
+    #[schemars(extend("x-remedy" = "use a duration from 1s to 365d, such as 6h, or never"))]
     pub every: Option<Interval>,
-    /// Number of scheduled backups to keep. Backups that you create yourself stay until you delete them. Default: 14.
+    /// Number of scheduled backups to keep. Backups that you create yourself stay until you delete them.
+    /// Default: 14, or 7 if `every` is left out.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(range(min = 1, max = 1000))]
     pub keep: Option<usize>,
@@ -74,7 +76,7 @@ impl BackupSpec {
     }
 
     pub(super) fn validate_and_normalize(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
-        if let Some(every) = self.every {
+        if let Some(every) = self.every.filter(|every| every.duration().is_some()) {
             every.check_range(&section.at("every"))?;
         }
 
@@ -126,6 +128,7 @@ mod tests {
         let parse = |section: &str| ForestSpec::parse(&format!("name: grove\nbackup: {{ {section} }}\n"));
         let schedule = parse("every: 1d").unwrap().backup.unwrap().schedule();
         assert_eq!(schedule, Some(BackupSchedule { every: Duration::from_hours(24), keep: 14 }));
+        assert_eq!(parse("every: never").unwrap().backup_schedule(), None);
         for invalid in
             ["keep: 3", "every: 6", "every: 0s", "every: -1h", "every: 1h, keep: 0", "recipients: [me]"]
         {

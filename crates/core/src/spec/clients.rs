@@ -60,8 +60,9 @@ pub struct ClientsSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-mismatch-hint" = "`certificate: auto` belongs to an entry of `ports`"))]
     pub certificate: Option<CertificateFilesSpec>,
-    /// Names or numeric IDs of the Unix users that may connect without a password on a node, besides root and the
-    /// engine's user. The ingress server's user never may. Default: every other user.
+    /// Names or numeric IDs of the Unix users that may connect without a password on a node, besides root, the
+    /// engine's user and the operators' ssh logins. `[any]` allows all but the ingress server's user, which never may.
+    /// Default: `[]`, or `[any]` for a local forest and for one that was planted with release 0.1.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of Unix users", "items" = {"type": ["string", "integer"]}))]
     pub local_users: Option<Vec<String>>,
@@ -173,6 +174,12 @@ impl ClientsSpec {
         ports.collect()
     }
 
+    /// Returns the list of `local_users`, or `None` if every user may connect.
+    #[must_use]
+    pub fn local_user_limit(&self) -> Option<&Vec<String>> {
+        self.local_users.as_ref().filter(|users| **users != [networks::ANY_NETWORK])
+    }
+
     /// Returns the first key of the section that has no effect without an ingress server.
     #[must_use]
     pub fn key_that_needs_ingress(&self) -> Option<&'static str> {
@@ -183,6 +190,11 @@ impl ClientsSpec {
         self.hostnames = section.check("hostnames", parse_host)?;
         self.from = networks::parse(section, "from")?;
         section.check("local_users", check_unix_user)?;
+        if self.local_user_limit().is_some_and(|users| users.iter().any(|user| user == networks::ANY_NETWORK))
+        {
+            let remedy = "remove `any` or the other items";
+            return Err(section.problem_at("local_users", "`any` already includes every user", remedy));
+        }
 
         for (_, path) in section.at("certificate").pairs()? {
             // A later error would print the "path".
@@ -235,10 +247,6 @@ impl CertificateFilesSpec {
 
 fn check_unix_user(field: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let text = field.text()?;
-    // The lists of networks accept this word, but here it would reject every user.
-    if text == networks::ANY_NETWORK {
-        return Err(field.problem("is not a user", "remove `local_users` to allow every user"));
-    }
     if !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte)) {
         return Err(
             field.problem("is not a valid user", "write a name from /etc/passwd or a numeric user ID")
@@ -312,7 +320,7 @@ mod tests {
             ("websocket: 22", "usable port"),
             ("websocket_no_tls: true", "needs `clients.websocket`"),
             ("local_users: ['a b']", "not a valid user"),
-            ("local_users: [any]", "to allow every user"),
+            ("local_users: [any, app]", "already includes every user"),
             ("mqtt: 4224", "already uses port 4224"),
             ("websocket: 8883, mqtt: true", "already uses port 8883"),
             ("hostnames: ['example.org:4224']", "neither a host name"),

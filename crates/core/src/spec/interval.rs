@@ -17,6 +17,9 @@ pub struct Interval {
 }
 
 impl Interval {
+    /// One day.
+    pub const DAY: Self = Self { nanos: Some(24 * 60 * 60 * 1_000_000_000) };
+
     /// Returns the duration, or `None` for `never`.
     #[must_use]
     pub fn duration(self) -> Option<Duration> {

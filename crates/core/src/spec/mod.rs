@@ -254,6 +254,12 @@ impl ForestSpec {
         self.backup.as_ref()?.schedule()
     }
 
+    /// Returns whether the spec schedules backups, or names a bucket for them.
+    #[must_use]
+    pub fn keeps_backups(&self) -> bool {
+        self.backup.as_ref().is_some_and(|backup| backup.schedule().is_some() || backup.to.is_some())
+    }
+
     /// Parses and validates the text of a spec file.
     ///
     /// # Errors

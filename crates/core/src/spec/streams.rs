@@ -526,6 +526,15 @@ impl StreamSpec {
         }
     }
 
+    /// Returns whether the declaration asks for one replica in a forest of any size.
+    #[must_use]
+    pub fn has_single_replica(&self) -> bool {
+        match self.values.get("num_replicas") {
+            Some(count) => *count == 1,
+            None => self.default_replicas(DEFAULT_REPLICAS) == 1,
+        }
+    }
+
     /// Returns whether the stream mirrors or sources from another.
     #[must_use]
     pub fn has_origin(&self) -> bool {

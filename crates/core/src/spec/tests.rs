@@ -43,7 +43,7 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
         ("nodes: 0", ":2:8: nodes: is not a valid number; use a whole number from 1 to 100"),
         ("provider: hetzer", ":2:11: provider: unknown value; did you mean `hetzner`?"),
         ("backup: { every: 6 }", ":2:18: backup.every: is not a valid interval; use a duration from 1s"),
-        ("backup: { every: never }", ":2:18: backup.every: is out of range; use a duration from 1s"),
+        ("backup: { every: 366d }", ":2:18: backup.every: is out of range; use a duration from 1s"),
         ("verify: { every: 366d }", ":2:18: verify.every: is out of range; use a duration from 1s"),
         ("users:\n  a: { keys: [] }", ":3:14: users.a.keys: is empty; "),
         ("users:\n  a: { protocols: [] }", ":3:19: users.a.protocols: is empty; list at least one"),

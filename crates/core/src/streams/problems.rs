@@ -198,6 +198,7 @@ fn grace_period(reason: Reason) -> Duration {
         | Reason::AccountFull
         | Reason::AccountNearlyFull
         | Reason::StreamRolledBack
+        | Reason::StreamSingleCopy
         | Reason::StreamNotFaultTolerant => Duration::ZERO,
         Reason::StreamClosed | Reason::StreamUnreadable | Reason::StreamUnderReplicated => {
             INTERRUPTION_GRACE_PERIOD

@@ -263,6 +263,8 @@ pub(super) fn doctor_findings(forest: &JourneyForest) -> Vec<Value> {
     output.assert_exit_code(if findings.is_empty() { 0 } else { 4 });
     // The other tests on this machine can make a server slow, which is a true report that no step has caused.
     findings.retain(|finding| finding["reason"] != "server_slow");
+    // The probe has a stream with one replica on purpose.
+    findings.retain(|finding| finding["reason"] != "stream_single_copy");
     findings
 }
 

@@ -106,6 +106,7 @@ journeys! {
         previous_release::restart_every_node(3),
         previous_release::old_backup_restores(3),
         previous_release::old_credentials_work(3),
+        previous_release::local_client_that_is_not_root_keeps_working(3),
     }
 
     Slow upgrade_of_nimsforest on previous_release_with_nimsforest {

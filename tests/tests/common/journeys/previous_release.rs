@@ -211,6 +211,22 @@ pub(super) fn old_credentials_work(journey: &mut Journey) {
     assert_eq!(forest.stream_info("ORDERS")["state"]["messages"], 3);
 }
 
+/// A new forest would refuse this client. The old one must not, even after its spec has been applied again.
+pub(super) fn local_client_that_is_not_root_keeps_working(journey: &mut Journey) {
+    const PUBLISH: &str = r"exec 3<>/dev/tcp/127.0.0.1/4222
+printf 'SUB reply 1\r\nPUB orders.local reply 2\r\nhi\r\n' >&3
+grep -m1 seq <&3";
+    let forest = &journey.forest;
+    forest.run_ok(&format!("apply -f {WRITTEN_SPEC}"));
+
+    for node in forest.nodes() {
+        // The first host of the network is the operator's.
+        let mut client = forest.network().shell_as(forest.machine_of(&node) + 1, "nobody", PUBLISH);
+        let reply = run_command(&mut client).assert_exit_code(0).stdout;
+        assert!(reply.contains(r#""stream":"ORDERS""#), "{}: {reply}", node.id);
+    }
+}
+
 /// The changelog must name the subject of each change, in backticks and in the section of this version.
 pub(super) fn old_specs_plan_only_what_the_changelog_announces(journey: &mut Journey) {
     let changelog = include_str!("../../../../CHANGELOG.md");

@@ -3,6 +3,7 @@
 mod bucket;
 mod faults;
 mod newest_data;
+mod outdated;
 mod overwrite;
 mod recreate;
 mod remote;

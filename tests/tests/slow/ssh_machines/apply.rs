@@ -67,9 +67,9 @@ fn assert_local_users_need_a_managed_firewall(machines: &SimulatedSshMachines, n
     machines.run(n, "systemctl kill forest-agent").assert_exit_code(0);
     let status = || run_morpheus(machines, "status grove --json").stdout;
     wait_for_value("the node reports the gap", status, |status| status.contains("local_users_unenforced"));
-    for clients in [limit, "local_users: []"] {
+    for clients in [limit, "local_users: []", ""] {
         let refused = apply(clients);
         assert_eq!(refused["error"]["reason"], "local_users_unenforced", "{refused:#}");
     }
-    assert_eq!(apply("")["result"], "applied");
+    assert_eq!(apply("local_users: [any]")["result"], "applied");
 }

@@ -21,11 +21,11 @@ use crate::common::status_page::OpenedStatusPage;
 #[ignore = "slow: make test-slow"]
 fn view_from_outside_depends_on_the_operator_key_and_the_admitted_networks() {
     let machines = machines_with_share(2);
-    run_plant(&machines, "plant ssh root@m1 --name grove --yes").assert_exit_code(0);
+    run_plant(&machines, "plant ssh root@m1 --name grove --monitoring operator --yes").assert_exit_code(0);
     add_message(&connect_to_node(&machines, 1), "CANARY", 1, "secret");
 
     operator_gets_the_full_view_without_ssh_until_its_key_is_removed(&machines);
-    morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_if_it_is_closed(&machines);
+    morpheus_queries_an_open_monitoring_port_and_does_without_it_by_default(&machines);
     stream_names_and_targets_are_served_only_to_the_monitoring_networks(&machines);
     doctor_fails_for_a_blocked_client_url_and_only_notes_a_hidden_one(&machines);
 }
@@ -74,11 +74,8 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed(machines: &S
     assert_eq!(run("stream list grove --json").json()["error"]["reason"], "streams_hidden");
 }
 
-fn morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_if_it_is_closed(
-    machines: &SimulatedSshMachines,
-) {
-    let _ =
-        run_plant(machines, "plant ssh root@m2 --name copse --monitoring closed --yes").assert_exit_code(0);
+fn morpheus_queries_an_open_monitoring_port_and_does_without_it_by_default(machines: &SimulatedSshMachines) {
+    let _ = run_plant(machines, "plant ssh root@m2 --name copse --yes").assert_exit_code(0);
 
     let grow = |forest: &str| run_morpheus(machines, &format!("grow {forest} --json -v")).assert_exit_code(0);
     wait_for_value(
@@ -90,6 +87,7 @@ fn morpheus_queries_the_monitoring_port_of_a_default_forest_and_does_without_it_
     // A request is logged when it has a response or has timed out.
     assert!(!closed.stderr.contains(":8222/varz"), "grow waited for the closed port: {closed:?}");
     assert_eq!(closed.json()["nodes"][0]["load_authenticated"], true, "{closed:?}");
+    assert!(closed.json()["nodes"][0]["mem_mb"].is_number(), "{closed:?}");
 }
 
 fn stream_names_and_targets_are_served_only_to_the_monitoring_networks(machines: &SimulatedSshMachines) {
@@ -121,6 +119,7 @@ fn doctor_fails_for_a_blocked_client_url_and_only_notes_a_hidden_one(machines: &
         let mut notes = retry_until_success(machines, "doctor grove --json").json()["notes"].take();
         // An earlier case has removed an operator, for which doctor advises a new root CA.
         notes.as_array_mut().unwrap().retain(|note| !note.to_string().contains("--ca"));
+        notes.as_array_mut().unwrap().retain(|note| !note.to_string().contains("clients.local_users"));
         notes
     };
     let is_only_note = |notes: &Value, cause: &str| {

@@ -9,10 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_tests::apache::PASSWORD;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
+use forest_tests::cloud::{CLI_HOST, CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::fake_hetzner::TOKEN;
+use forest_tests::netns::TcpConnectOutcome;
 use forest_tests::wait::{sleep_poll_interval, wait_for_value, wait_until};
 use forest_tests::{executables, fake_nimsforest, nats};
+use serde_json::json;
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
@@ -117,12 +119,26 @@ fn cloud_cluster_is_created_grown_and_torn_down_without_leaking_secrets() {
     let grow = cli.run(&["grow", "grove", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("grow", &grow);
     assert_secrets_do_not_leak(&cloud, &cli);
+    assert_default_forest_is_backed_up_and_closed(&cloud, &cli);
 
     session.run_line("morpheus teardown grove --yes");
     assert_no_leftovers(&cloud);
     wait_until("all machines are destroyed", || (cloud.host_count() == 0).then_some(()));
     session.run_line("morpheus list");
     write_transcript(&session.text);
+}
+
+fn assert_default_forest_is_backed_up_and_closed(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
+    let run = |line: &str| cli.run(&Vec::from_iter(line.split(' '))).assert_exit_code(0).json();
+    assert_eq!(run("export grove --json")["backup"], json!({"every": "1d", "keep": 7}));
+    let list = || run("backup list grove --json")["backups"].take();
+    wait_for_value("the first backup is taken", list, |backups| backups[0]["scheduled"] == true);
+
+    let network = cloud.network();
+    let (host, ip) = cloud.server_hosts()[0];
+    assert_eq!(network.try_connect(CLI_HOST, (ip, 8222)), TcpConnectOutcome::Dropped);
+    let has_access = ["root", "nobody"].map(|user| network.can_connect_as(host, user, "127.0.0.1", 4222));
+    assert_eq!(has_access, [true, false]);
 }
 
 /// The fake NimsForest and the nats-server for the witness are both distributed through the share.

@@ -340,7 +340,7 @@ async fn limit_on_local_users_precedes_every_server_and_stays_while_the_spec_is_
     fixture.converge().await.unwrap();
     let FirewallReconcileStep { settings, sync, .. } = fixture.step.clone();
     let mut limited = FirewallPolicy::for_node(&settings, None, None);
-    limited.local_users = LocalUserPolicy::new(&settings, Some(&[]), "", 0);
+    limited.local_users = LocalUserPolicy::new(&settings, Some(&[]), &[], "", 0);
     assert!(!sync.compare(&limited).await.unwrap().is_protected);
     sync.apply(&limited).await.unwrap();
 

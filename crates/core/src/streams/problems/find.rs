@@ -8,6 +8,7 @@ use forest_basics::reason::Reason;
 use super::sighting::ProblemSighting;
 use super::{RemedyFacts, StreamHealthInputs, backlogs, counts, limits, origins};
 use crate::nats::account::qualify;
+use crate::spec::MachineProviderKind;
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, MQTT_RETAINED_STREAM, NIMSFOREST_STREAMS, NodeStoreUsage, RIVER,
@@ -46,10 +47,19 @@ pub(super) fn find_problems(
 
     // The notice would repeat the problem of a stream that lacks replicas, and the server refuses to replicate an async one.
     let lacking = found.iter().filter(|seen| seen.reason == Reason::StreamUnderReplicated);
-    unscalable.extend(lacking.map(|seen| seen.key.subject.clone()));
-    found.retain(|seen| {
-        seen.reason != Reason::StreamNotFaultTolerant || !unscalable.contains(&seen.key.subject)
-    });
+    let lacking: BTreeSet<_> = lacking.map(|seen| seen.key.subject.clone()).collect();
+    let mut single = single_copies(inventory, inputs);
+    single.retain(|seen| !lacking.contains(&seen.key.subject));
+    for seen in &mut single {
+        seen.facts.fixed = unscalable.contains(&seen.key.subject);
+    }
+
+    let mut covered = unscalable;
+    covered.extend(lacking);
+    covered.extend(single.iter().map(|seen| seen.key.subject.clone()));
+    found
+        .retain(|seen| seen.reason != Reason::StreamNotFaultTolerant || !covered.contains(&seen.key.subject));
+    found.extend(single);
 
     found.extend(inputs.rollbacks.iter().map(|(name, rollback)| {
         ProblemSighting::new(Reason::StreamRolledBack, name.clone(), vec![rollback.node_id.clone()])
@@ -59,6 +69,39 @@ pub(super) fn find_problems(
     found.extend(counts::reached_limits(inventory, inputs));
     let stuck = backlogs::stuck_backlogs(inventory, inputs, &found);
     found.extend(stuck);
+    found
+}
+
+/// Finds the streams whose messages are on only one of several machines, in a forest that schedules no backups.
+fn single_copies(inventory: &StreamInventory, inputs: &StreamHealthInputs<'_>) -> Vec<ProblemSighting> {
+    let Some(spec) = inputs.spec else { return Vec::new() };
+    let node_count = inventory.stores.len() + inventory.unread_nodes.len();
+    let is_remote = matches!(spec.provider, Some(MachineProviderKind::Hetzner | MachineProviderKind::Ssh));
+    if !is_remote || node_count < 2 || spec.backup_schedule().is_some() {
+        return Vec::new();
+    }
+
+    let missing_nodes = FAULT_TOLERANT_REPLICAS.saturating_sub(node_count);
+    let deliberate = spec.declared_streams().filter(|declared| declared.spec.has_single_replica());
+    let deliberate: BTreeSet<_> = deliberate.map(|declared| declared.stream_name()).collect();
+
+    let mut found = Vec::new();
+    for stream in &inventory.streams {
+        let is_scaled_by_agents = missing_nodes == 0
+            && (is_mqtt_stream(&stream.name) || NIMSFOREST_STREAMS.contains(&stream.name.as_str()));
+        let has_own_messages = stream.contents.is_some_and(|contents| contents.messages > 0)
+            && stream.settings.as_ref().is_some_and(|settings| settings.mirror.is_none());
+        if stream.replication.desired_replicas == Some(1)
+            && has_own_messages
+            && !is_scaled_by_agents
+            && !deliberate.contains(&stream.name)
+        {
+            let mut sighting =
+                ProblemSighting::new(Reason::StreamSingleCopy, stream.name.clone(), Vec::new());
+            sighting.facts.missing_nodes = missing_nodes;
+            found.push(sighting);
+        }
+    }
     found
 }
 

@@ -96,7 +96,7 @@ pub struct RemedyFacts {
 
 impl StreamHealthReport {
     /// The reason codes of stream problems with their severities, the most urgent first.
-    pub const REASONS: [(Reason, HealthStatus); 31] = [
+    pub const REASONS: [(Reason, HealthStatus); 32] = [
         // A full store comes first, because it makes its replicated streams leaderless.
         (Reason::StoreFull, HealthStatus::Fail),
         (Reason::AccountFull, HealthStatus::Fail),
@@ -128,6 +128,7 @@ impl StreamHealthReport {
         (Reason::JobsFailed, HealthStatus::Warn),
         (Reason::StreamCopyStuck, HealthStatus::Warn),
         (Reason::MqttConsumerOrphaned, HealthStatus::Warn),
+        (Reason::StreamSingleCopy, HealthStatus::Warn),
         (Reason::StreamNotFaultTolerant, HealthStatus::Pass),
     ];
 
@@ -176,12 +177,13 @@ impl StreamProblem {
 
     /// The problems of applications on a forest that works. They are reported and make `doctor` fail, but leave the forest's
     /// status alone, so that a stopped worker cannot hold up a script that waits for a healthy forest.
-    pub const WORKLOAD_REASONS: [Reason; 5] = [
+    pub const WORKLOAD_REASONS: [Reason; 6] = [
         Reason::LimitReached,
         Reason::ConsumerStuck,
         Reason::JobsFailed,
         Reason::StreamCopyStuck,
         Reason::MqttConsumerOrphaned,
+        Reason::StreamSingleCopy,
     ];
 
     /// Returns whether this is only information, which requires no action.

@@ -7,7 +7,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{
     AcmeReport, GateState, HealthCheckName, HealthReport, IngressServerReport, JetStreamUsageReport,
-    NimsforestRole, NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
+    LocalUsersReport, NimsforestRole, NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
 };
 use forest_core::keys::NodeKey;
 use forest_core::output::SelfReportOutput;
@@ -140,6 +140,11 @@ impl SimulatedForest {
             }),
             ingress: (!clients.users.is_empty())
                 .then(|| IngressServerReport { port: 4443, users_digest: clients.digest() }),
+            local_users: document.spec.clients.local_user_limit().map(|listed| LocalUsersReport {
+                listed: listed.clone(),
+                without_access: Vec::new(),
+                logins: Vec::new(),
+            }),
             tls_ports_digest: document.tls_ports_digest(),
             acme: document.acme_settings_digest().map(|settings_digest| AcmeReport {
                 settings_digest,

@@ -263,9 +263,13 @@ pub(super) fn doctor_findings(forest: &JourneyForest) -> Vec<Value> {
     output.assert_exit_code(if findings.is_empty() { 0 } else { 4 });
     // The other tests on this machine can make a server slow, which is a true report that no step has caused.
     findings.retain(|finding| finding["reason"] != "server_slow");
-    // The probe has a stream with one replica on purpose.
-    findings.retain(|finding| finding["reason"] != "stream_single_copy");
+    findings.retain(|finding| !is_single_copy(finding));
     findings
+}
+
+/// The probe has a stream with one replica on purpose. That finding follows those that concern the forest itself.
+pub(super) fn is_single_copy(finding: &Value) -> bool {
+    finding["reason"] == "stream_single_copy"
 }
 
 /// Returns the arguments of the command that cures `finding`, if it has one.

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use self::KillStage::{
     EngineStopped, Locked, NodeRegistered, ProcessStarted, Signed, SignedAgain, SignedOrDone,
 };
-use super::agreement::{Journey, MAX_REMEDIES, doctor_findings, remedy_line};
+use super::agreement::{Journey, MAX_REMEDIES, doctor_findings, is_single_copy, remedy_line};
 use super::commands::{
     copy_with_another_digest, damage_a_replica, expendable_node, wait_for_replicated_mqtt_feeds,
 };
@@ -348,7 +348,7 @@ pub(super) fn follow_doctor(forest: &JourneyForest) {
         if is_unfinished() {
             assert!(doctor.stdout.contains("operation_interrupted"), "{}", doctor.stdout);
             forest.run("status grove").assert_exit_code(4);
-        } else if matches!(doctor.code, Some(0 | 3)) {
+        } else if matches!(doctor.code, Some(0 | 3)) || is_single_copy(&doctor.json()["findings"][0]) {
             break;
         }
         let report = doctor.json();

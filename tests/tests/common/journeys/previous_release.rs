@@ -214,7 +214,7 @@ pub(super) fn old_credentials_work(journey: &mut Journey) {
 /// A new forest would refuse this client. The old one must not, even after its spec has been applied again.
 pub(super) fn local_client_that_is_not_root_keeps_working(journey: &mut Journey) {
     const PUBLISH: &str = r"exec 3<>/dev/tcp/127.0.0.1/4222
-printf 'SUB reply 1\r\nPUB orders.local reply 2\r\nhi\r\n' >&3
+printf 'CONNECT {}\r\nSUB reply 1\r\nPUB orders.local reply 2\r\nhi\r\n' >&3
 grep -m1 seq <&3";
     let forest = &journey.forest;
     forest.run_ok(&format!("apply -f {WRITTEN_SPEC}"));

@@ -94,7 +94,10 @@ fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_
         6
     );
 
-    run(&["backup", "delete", "grove", created["backup"]["id"].as_str().unwrap()]);
+    // Each of the two forests has also taken backups by itself.
+    for backup in run(&["backup", "list", "grove"])["backups"].as_array().unwrap() {
+        run(&["backup", "delete", "grove", backup["id"].as_str().unwrap()]);
+    }
     assert_eq!(dir_entry_names(&cloud.share_dir().join("backups/grove/data")), [""; 0]);
 }
 

@@ -83,6 +83,8 @@ pub(super) fn plant(
         &nodes.to_string(),
         "--name",
         FOREST,
+        "--monitoring",
+        "operator",
         "--timeout",
         "30m",
     ])?;

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use forest_tests::application_probe::SINGLE_STREAM;
+use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::nimsforest::WebhookTransport;
 use forest_tests::nimsforest::shop::{self, Webhook};
+use forest_tests::nimsforest::{self, WebhookTransport};
 use forest_tests::wait::{wait_for_value, wait_until};
 
 use super::agreement::{Journey, doctor_findings};
@@ -15,8 +16,8 @@ use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 
 const CHAT: &str = "canary-of-a-chat";
 const HEADER: &str = "canary-of-a-header";
-/// The texts of a webhook, of every message on a route, and of a request to a monitoring port.
-const MARKERS: [&str; 5] = [CHAT, HEADER, "/telegram/3f9a1c0be47d52a8b6c1d09e7f3a5b24", "RMSG ", "GET /jsz"];
+/// The texts of a header, of every message on a route, of a request to a monitoring port, and last those of a chat.
+const MARKERS: [&str; 5] = [HEADER, "RMSG ", "GET /jsz", CHAT, "/telegram/3f9a1c0be47d52a8b6c1d09e7f3a5b24"];
 
 pub(super) fn machine_without_wireguard_or_behind_nat_is_refused(journey: &mut Journey) {
     const SPARE_MACHINE: usize = 9;
@@ -134,7 +135,8 @@ pub(super) fn closed_port_keeps_a_forest_plain_until_it_is_opened(journey: &mut 
     assert!(matches!(&findings[..], [only] if only["reason"] == "tunnel_no_handshake"), "{findings:#?}");
     assert!(findings[0]["next"].as_str().unwrap().contains("UDP 6222"), "{findings:#?}");
     send_markers(forest, &nodes);
-    assert_eq!(capture.stop_and_search(&MARKERS.map(String::from)), MARKERS);
+    let sent = if nimsforest::is_fake() { &MARKERS[..] } else { &MARKERS[..3] };
+    assert_eq!(capture.stop_and_search(&MARKERS.map(String::from)), sent);
 
     let routes = route_connections(forest);
     run_on(forest, machines[1], "nft delete table inet other");
@@ -162,7 +164,7 @@ fn route_connections(forest: &JourneyForest) -> BTreeSet<String> {
     listings.iter().flat_map(|listing| listing.lines()).map(str::to_owned).collect()
 }
 
-fn apply_shop(forest: &JourneyForest, engine_keys: &str) -> forest_tests::cloud::CapturedCommandOutput {
+fn apply_shop(forest: &JourneyForest, engine_keys: &str) -> CapturedCommandOutput {
     shop::write_files(&forest.home().join("shop"));
     let engine = shop::ENGINE_KEYS.replace(" }", &format!("{engine_keys} }}"));
     let keys = format!("{engine}\nports: {{ webhooks: {{ port: 8081, from: [] }} }}");
@@ -173,7 +175,9 @@ fn apply_shop(forest: &JourneyForest, engine_keys: &str) -> forest_tests::cloud:
 fn send_markers(forest: &JourneyForest, nodes: &[JourneyNode]) {
     for node in nodes {
         let number = rand::random();
-        for webhook in [Webhook::chat(number, CHAT), Webhook::payment(number)] {
+        // The real NimsForest would need an AI service for a chat.
+        let chat = nimsforest::is_fake().then(|| Webhook::chat(number, CHAT));
+        for webhook in chat.into_iter().chain([Webhook::payment(number)]) {
             let webhook = webhook.with_header("x-marker", HEADER);
             let post = || forest.on_host(node, |_| WebhookTransport::Http.post(node.ip, webhook.clone()));
             wait_for_value("the node accepts the webhook", post, Result::is_ok).unwrap();

@@ -88,7 +88,8 @@ impl DownNodeDetector {
             self.presume_down(node.id.as_str());
         }
 
-        self.close_routes_to_lagging_holders(settings, observed, lease).await;
+        let is_renewed = tracker.lease_age(now) < OVERDUE_LEASE_AGE;
+        self.close_routes_to_lagging_holders(settings, observed, lease, is_renewed).await;
     }
 
     fn presume_down(&mut self, node: &str) {
@@ -97,11 +98,15 @@ impl DownNodeDetector {
 
     /// Closes the routes to the current or previous holder if the meta leader reports it as not current. This covers a
     /// server that hangs on a reachable host.
+    ///
+    /// A holder whose lease `is_renewed` does not hang. It can be reported as not current for seconds after a failover, and
+    /// closing its routes then would fail the webhooks that it is storing.
     async fn close_routes_to_lagging_holders(
         &mut self,
         settings: &AgentSettings,
         observed: &ObservedNodeState,
         lease: &LeaderLease,
+        is_renewed: bool,
     ) {
         let Some(group) = &observed.cluster.view.meta_group else { return };
         let is_recent_holder = |node: &&RegisteredNode| {
@@ -114,7 +119,8 @@ impl DownNodeDetector {
             }
             let now = SystemClock.boottime();
             let (since, routes_closed) = self.not_current.entry(node.id.to_string()).or_insert((now, false));
-            if !*routes_closed && now.saturating_sub(*since) >= NOT_CURRENT_TIMEOUT {
+            let is_working = is_renewed && node.id.as_str() == lease.holder;
+            if !*routes_closed && !is_working && now.saturating_sub(*since) >= NOT_CURRENT_TIMEOUT {
                 // After a failure, the next attempt follows after the same timeout.
                 *since = now;
                 *routes_closed = close_routes(node, settings).await;

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use axum::{Json, Router};
@@ -19,6 +19,8 @@ use crate::tls_front::TlsFront;
 pub const API_KEY: &str = "sk-ant-canary";
 /// The token of the only bot that Telegram has.
 pub const BOT_TOKEN: &str = "123456:canary-token";
+/// The chat of the bot's owner.
+pub const OWNER_CHAT: &str = "424242";
 /// A question with this word is answered in plain text, although the prompt asks for JSON.
 pub const PLAIN_TEXT_WORD: &str = "PLAIN";
 /// A question with this word takes three seconds.
@@ -33,8 +35,10 @@ const MAX_MESSAGE_CHARS: usize = 4096;
 pub struct ChatServicesState {
     /// The URL that `setWebhook` has registered.
     pub webhook: Option<Url>,
-    /// The chat and the text of each accepted `sendMessage`.
+    /// The chat and the text of each accepted `sendMessage`, except those to [`OWNER_CHAT`].
     pub replies: Vec<(String, String)>,
+    /// The texts of those.
+    pub alerts: Vec<String>,
     model: FakeAnthropic,
 }
 
@@ -128,8 +132,19 @@ async fn set_webhook(State(state): State<SharedState>, form: String) -> ApiRespo
     (StatusCode::OK, Json(json!({"ok": true, "result": true, "description": "Webhook was set"})))
 }
 
-async fn send_message(State(state): State<SharedState>, Json(request): Json<Value>) -> ApiResponse {
-    let [chat, text] = ["chat_id", "text"].map(|key| request[key].as_str().unwrap_or_default().to_owned());
+/// Takes each parameter from the query, or else from the body.
+async fn send_message(
+    State(state): State<SharedState>,
+    RawQuery(query): RawQuery,
+    Json(request): Json<Value>,
+) -> ApiResponse {
+    let query = query.unwrap_or_default();
+    let [chat, text] = ["chat_id", "text"].map(|key| {
+        match url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == key) {
+            Some((_, value)) => value.into_owned(),
+            None => request[key].as_str().unwrap_or_default().to_owned(),
+        }
+    });
     if chat.parse::<i64>().is_err() {
         return bad_request("chat not found");
     }
@@ -137,7 +152,11 @@ async fn send_message(State(state): State<SharedState>, Json(request): Json<Valu
         return bad_request("the message is empty or too long");
     }
 
-    lock(&state).replies.push((chat, text));
+    if chat == OWNER_CHAT {
+        lock(&state).alerts.push(text);
+    } else {
+        lock(&state).replies.push((chat, text));
+    }
     (StatusCode::OK, Json(json!({"ok": true})))
 }
 

@@ -23,7 +23,7 @@ pub struct AcmeGoal {
     pub(super) own_addresses: Vec<IpAddr>,
     /// The host names and the node's own addresses, sorted.
     pub(super) identifiers: Vec<String>,
-    /// The addresses of all nodes, including this one.
+    /// The addresses of all nodes, including this one, and of their load balancer.
     pub(super) member_addresses: BTreeSet<IpAddr>,
     /// Whether this node's firewall is known to admit the CA.
     pub(super) is_firewall_current: bool,
@@ -63,6 +63,9 @@ impl AcmeGoal {
             all_addresses.extend(&peer.source_addresses);
         }
 
+        let mut member_addresses = BTreeSet::from_iter(document.load_balancer().addresses);
+        member_addresses.extend(all_addresses.into_iter().map(NodeAddress::ip));
+
         let hostnames = document.spec.clients.hostnames.clone();
         let mut identifiers = BTreeSet::from_iter(hostnames.clone());
         identifiers.extend(own_addresses.iter().map(IpAddr::to_string));
@@ -74,7 +77,7 @@ impl AcmeGoal {
             hostnames,
             own_addresses,
             identifiers: identifiers.into_iter().collect(),
-            member_addresses: all_addresses.into_iter().map(NodeAddress::ip).collect(),
+            member_addresses,
             is_firewall_current: observed.network.firewall_document == observed.share.document_version(),
             node_count: document.admitted_nodes().count(),
             node_index: document.admitted_nodes().position(|node| *node == settings.node)?,

@@ -6,6 +6,7 @@
 //!
 //! The kernel queues new connections in the meantime, so a sender that never retries notices only a delay.
 
+pub mod balancer_check;
 pub mod inheritance;
 
 use std::convert::Infallible;
@@ -56,6 +57,8 @@ pub struct ApplicationPorts {
     /// For each kind, the request to stop accepting. A port holds a receiver until its connections have ended.
     tls_stop: watch::Sender<Option<SocketDisposal>>,
     http_stop: watch::Sender<Option<SocketDisposal>>,
+    /// Whether the agent is about to stop, although the ports still accept.
+    is_stop_announced: watch::Sender<bool>,
     /// The sockets that listen although nothing accepts from them.
     idle_sockets: Arc<Mutex<Vec<TcpListener>>>,
     evictions: EvictionCounts,

@@ -43,7 +43,7 @@ use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::sync_after_shutdown;
 use crate::nimsforest::{output_leaders, planned_stop};
-use crate::node::nimsforest::queue::STOP_WAIT_LIMIT;
+use crate::node::nimsforest::queue::{FeedPause, STOP_WAIT_LIMIT};
 use crate::node::nimsforest::role::FailoverStatusReceiver;
 use crate::node::nimsforest::webhooks::WebhookHandle;
 use crate::node::{
@@ -326,20 +326,27 @@ fn open_supervisor_factory(
     Ok(factory.with_log_filter(build_log_filter(settings)))
 }
 
-/// Hands NimsForest over to another node, or else lets it finish its work, before the agent stops. A standby node hands
-/// over the leaders of the streams that NimsForest writes to.
+/// Closes the ports once no load balancer sends connections to them, and NimsForest does not need this node.
 async fn prepare_stop(context: NodeContext, handover: ShutdownHandover, ports: ApplicationPorts) {
+    let ((), _pause) = tokio::join!(ports.announce_stop(&context), release_nimsforest(&context, handover));
+
+    let webhooks = context.observed.borrow().nimsforest.webhooks.clone();
+    finish_requests(ports, webhooks, SocketDisposal::Close).await;
+}
+
+/// Hands NimsForest over to another node, or else lets it finish its work. A standby node hands over the leaders of the
+/// streams that NimsForest writes to.
+async fn release_nimsforest(context: &NodeContext, handover: ShutdownHandover) -> FeedPause {
     output_leaders::hand_over_before_stop(&context.settings, &context.observed).await;
 
-    let nimsforest = context.observed.borrow().nimsforest.clone();
-    let _pause = nimsforest.queue.pause();
+    let pause = context.observed.borrow().nimsforest.queue.pause();
     handover.run().await;
 
     let remaining_pid = context.observed.borrow().nimsforest.runs.pid();
     if let Some(pid) = remaining_pid {
-        planned_stop::prepare_stop(&context, pid, &NextStart::Unprepared).await;
+        planned_stop::prepare_stop(context, pid, &NextStart::Unprepared).await;
     }
-    finish_requests(ports, nimsforest.webhooks, SocketDisposal::Close).await;
+    pause
 }
 
 /// Lets NimsForest finish the events that it has, because the next agent would feed them again.

@@ -29,4 +29,4 @@ pub use timeout::ConnTimeouts;
 pub use tls::TlsAcceptorCache;
 
 #[cfg(test)]
-pub(crate) use report::tests::healthy_node_status as test_node_status;
+pub(crate) use report::tests::{healthy_node_status as test_node_status, status_with_spec};

@@ -147,24 +147,26 @@ fn outdated_health_check_results_warn_and_outdated_critical_ones_fail() {
 /// Returns a healthy status of a forest that has a TLS port and no user. Its supplied certificate is valid for 90 days,
 /// of which `remaining_days` are left.
 pub(crate) fn status_with_supplied_certificate(remaining_days: i64) -> NodeStatus {
+    let not_after = Timestamp::now() + SignedDuration::from_hours(remaining_days * 24);
+    let not_before = Some(not_after - SignedDuration::from_hours(90 * 24));
+    let certificate =
+        SuppliedCertificate { chain: String::new(), key: "key".into(), ca: None, not_before, not_after };
+
+    status_with_spec("ports: { a: { port: 8081, tls_port: 443, from: [] } }", |document| {
+        document.supplied_certificate = Some(certificate);
+    })
+}
+
+/// Returns the status of a healthy node whose document has a spec with these `keys`, and the `edit`.
+pub(crate) fn status_with_spec(keys: &str, edit: impl FnOnce(&mut ForestDocument)) -> NodeStatus {
     let settings = crate::host::state_file::tests::settings("/nowhere".as_ref());
     let operator = OperatorKey::generate().unwrap();
-    let spec =
-        ForestSpec::parse("name: grove\nports: { a: { port: 8081, tls_port: 443, from: [] } }").unwrap();
+    let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
     let root = RootCa::generate(&spec.name, Timestamp::now()).unwrap();
     let mut document =
         ForestDocument::new(spec.name.clone(), "first".to_owned(), operator.public_key().clone(), root);
     document.set_spec(spec);
-
-    let not_after = Timestamp::now() + SignedDuration::from_hours(remaining_days * 24);
-    let not_before = Some(not_after - SignedDuration::from_hours(90 * 24));
-    document.supplied_certificate = Some(SuppliedCertificate {
-        chain: String::new(),
-        key: "key".into(),
-        ca: None,
-        not_before,
-        not_after,
-    });
+    edit(&mut document);
 
     let signed = document.sign(&operator).unwrap();
     let mut node_status = healthy_node_status(Instant::now());

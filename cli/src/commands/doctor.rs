@@ -90,7 +90,8 @@ impl DoctorArgs {
         examination.other_problems = urls.findings;
         examination.other_problems.extend(find_backup_problems(share, id).unwrap_or_default());
         let firewall = Vec::from_iter(examination.review_firewall().await);
-        let dns = examination.review_dns().await;
+        let mut dns = examination.review_dns().await;
+        dns.extend(examination.review_load_balancer().await);
         examination.find_foreign_addresses().await;
         let logins = Vec::from_iter(examination.review_logins().await);
 

@@ -208,7 +208,9 @@ impl<'a> Examination<'a> {
     /// Adds a problem for each host name with automatic certificates that leads both to nodes and elsewhere, as after a
     /// replacement in a zone that morpheus does not manage. Nothing else shows that before a renewal fails.
     pub(super) async fn find_foreign_addresses(&mut self) {
-        let Some(document) = self.document().filter(|document| document.spec.uses_acme()) else { return };
+        let Some(document) = self.document().filter(|document| has_certified_nodes_in_dns(document)) else {
+            return;
+        };
         if self.is_command_running || self.halt().is_some() {
             return;
         }
@@ -223,10 +225,7 @@ impl<'a> Examination<'a> {
 
         let mut problems = Vec::new();
         for hostname in &document.spec.clients.hostnames {
-            let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((hostname.as_str(), 0))).await else {
-                continue;
-            };
-            let found: Vec<_> = found.map(|address| address.ip()).collect();
+            let found = resolve(hostname).await;
             problems.extend(foreign_address_problem(document.forest.as_str(), hostname, &found, &known));
         }
         self.other_problems.extend(problems);
@@ -235,7 +234,7 @@ impl<'a> Examination<'a> {
     /// Adds a problem for the nodes that have their automatic certificates, but are missing from a managed host name.
     /// Returns notes on those that are left out until they have one.
     pub(super) async fn review_dns(&mut self) -> Vec<String> {
-        let Some(document) = self.document().filter(|document| document.spec.uses_acme()) else {
+        let Some(document) = self.document().filter(|document| has_certified_nodes_in_dns(document)) else {
             return Vec::new();
         };
         let hostnames = &document.spec.clients.hostnames;
@@ -441,6 +440,16 @@ impl<'a> Examination<'a> {
     }
 }
 
+fn has_certified_nodes_in_dns(document: &ForestDocument) -> bool {
+    document.spec.uses_acme() && !document.spec.hetzner.load_balancer
+}
+
+/// Returns the addresses of `hostname`, or none after any failure.
+async fn resolve(hostname: &str) -> Vec<IpAddr> {
+    let Ok(Ok(found)) = timeout(LOOKUP_TIMEOUT, lookup_host((hostname, 0))).await else { return Vec::new() };
+    found.map(|address| address.ip()).collect()
+}
+
 /// Like [`diagnose`], but reports only the problems of the share if this machine seems to know an earlier forest of the
 /// same name. By that forest's document, every healthy node would have lost its key.
 fn diagnose_known_forest(state: &ForestState<'_>) -> Diagnosis {
@@ -561,6 +570,7 @@ fn foreign_address_problem(
 
 #[cfg(test)]
 mod certificate_tests;
+mod load_balancer;
 #[cfg(test)]
 mod remedy_tests;
 #[cfg(test)]

@@ -188,7 +188,11 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
         true => change.observed.document.spec.clone(),
         false => ForestSpec { jetstream, ..ForestSpec::new(forest.clone()) },
     };
-    let hetzner = HetznerSpec { network: base.hetzner.network.clone(), ..binaries.hetzner };
+    let hetzner = HetznerSpec {
+        network: base.hetzner.network.clone(),
+        load_balancer: base.hetzner.load_balancer,
+        ..binaries.hetzner
+    };
     let spec = args.to_spec(ForestSpec { nodes: Some(node_count), hetzner, ..base })?;
     let launch_options = args.launch_options.clone();
     change

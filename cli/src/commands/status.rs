@@ -1,5 +1,6 @@
 //! `morpheus status`: shows the health of a forest and of each node.
 
+mod application;
 pub(super) mod report;
 mod sync;
 
@@ -11,7 +12,7 @@ use clap::Args;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::wait::Poller;
 use forest_core::diagnosis::{Diagnosis, ForestState, NodeObservation};
-use forest_core::health::{InformationalHealthNotice, NimsforestRole};
+use forest_core::health::{ApplicationSummary, InformationalHealthNotice, NimsforestRole};
 use forest_core::spec::ForestSpec;
 use jiff::Timestamp;
 
@@ -152,8 +153,8 @@ pub(super) struct StatusView<'a> {
 }
 
 impl StatusView<'_> {
-    /// Returns the text.
-    pub(super) fn render(&self, mut notes: Vec<String>, with_symptoms: bool) -> String {
+    /// Returns the text. Unless it `is_verbose`, it lacks the symptoms, and the facts that never need attention.
+    pub(super) fn render(&self, mut notes: Vec<String>, is_verbose: bool) -> String {
         let Self { state, diagnosis, report, probes } = *self;
         let name = state.forest;
         let verdict = match diagnosis.problems.len() {
@@ -162,19 +163,29 @@ impl StatusView<'_> {
         };
         let overview = format!("{name}: {verdict}\n{}\n{}", diagnosis.headline(), self.render_nodes());
 
-        let share = report
-            .share
-            .host
-            .as_ref()
-            .map(|node| format!("share: built in, kept by {}", state.hosts.label(node.as_str())));
-        let facts = [connection_summary(state), sync::summary(probes), encryption_summary(state), share];
-        notes.extend(
-            probes.iter().filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(state)),
-        );
+        let mut facts = vec![connection_summary(state), sync::summary(probes, is_verbose)];
+        if is_verbose {
+            let share_host = report.share.host.as_ref().map(|node| state.hosts.label(node.as_str()));
+            facts.extend([
+                encryption_summary(state),
+                share_host.map(|host| format!("share: built in, kept by {host}")),
+            ]);
+        }
+
+        let application = ApplicationSummary::of(state.reports());
+        let last_failure = application.and_then(|application| application.last_failure);
+        let crashes = probes.iter().filter(|probe| !application::names_crash(probe, last_failure));
+        notes
+            .extend(crashes.filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(state)));
+        let mut remaining = diagnosis.clone();
+        remaining
+            .notices
+            .retain(|notice| last_failure.is_none_or(|failure| failure.message != notice.message));
 
         let mut paragraphs = vec![overview];
-        paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
-        paragraphs.push(render_notes(&notes, diagnosis));
+        paragraphs.extend(application.map(|application| application::render(application, state.now)));
+        paragraphs.extend(render_problems(&diagnosis.problems, state.now, is_verbose));
+        paragraphs.push(render_notes(&notes, &remaining));
         paragraphs
             .push(facts.into_iter().flatten().chain(self.client_lines()).collect::<Vec<_>>().join("\n"));
         join_paragraphs(paragraphs)
@@ -236,6 +247,10 @@ impl StatusView<'_> {
 
         let mut lines = label_client_access(document.map(|document| &document.spec), external, local);
         lines.extend(self.report.https_urls.lines());
+        if !self.report.load_balancer.is_empty() {
+            let addresses: Vec<_> = self.report.load_balancer.iter().map(ToString::to_string).collect();
+            lines.push(format!("balancer: {}", addresses.join(" ")));
+        }
         lines
     }
 }

@@ -97,6 +97,9 @@ impl TeardownArgs {
         );
 
         let document = provider.registry_client().read_sealed_copy(id);
+        if document.as_ref().is_some_and(|document| document.content().spec.hetzner.load_balancer) {
+            summary.add(ChangeAction::Remove, "load balancer", "its addresses are lost");
+        }
         if document.is_some_and(|document| has_published_addresses(document.content())) {
             summary.clients =
                 Some(ClientEffects::of_removal(&record.members, |node| nodes.client_addresses(node)));

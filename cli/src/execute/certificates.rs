@@ -18,8 +18,8 @@ use jiff::Timestamp;
 use crate::clients::https_urls::identifier_addresses;
 use crate::clients::url_check::automatic_certificate::verify_handshakes;
 use crate::error::CliError;
-use crate::execute::Executor;
 use crate::execute::client_addresses::publish_addresses;
+use crate::execute::{Executor, load_balancer};
 use crate::machines::ssh::destination_without_public_address;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::sanitize;
@@ -154,6 +154,8 @@ pub(crate) async fn verify_certificates(
     if let Some(error) = wait.describe(&problems).await {
         return Err(error);
     }
+    load_balancer::await_service(executor, &[], &mut executor.cx.ui.progress()).await?;
+
     let mut hidden = hidden.into_inner();
     if hidden.is_empty() {
         return Ok(Vec::new());
@@ -362,7 +364,7 @@ impl<'a> CertificateWait<'a> {
 
         let document = &self.executor.document;
         let names = HostnameOwners::find(self.executor).await;
-        if !names.managed.is_empty() {
+        if !names.managed.is_empty() && !document.spec.hetzner.load_balancer {
             error = error.with_note(format!(
                 "a node that DNS leaves out for lack of a certificate enters it at the next `morpheus node repair {}`",
                 document.forest
@@ -373,7 +375,10 @@ impl<'a> CertificateWait<'a> {
 
     fn next_step(&self, problem: &CertificateProblem, unmanaged_names: &[String]) -> String {
         let forest = &self.executor.document.forest;
-        let addresses: Vec<IpAddr> = self.addresses.borrow().values().flatten().copied().collect();
+        let mut addresses = self.executor.document.balanced_addresses();
+        if addresses.is_empty() {
+            addresses.extend(self.addresses.borrow().values().flatten());
+        }
         let records = format_records(unmanaged_names, &addresses);
         match problem {
             CertificateProblem::Failed(..) if problem.reason() == Reason::AcmeNameUnresolved && !records.is_empty() => {

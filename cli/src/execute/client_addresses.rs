@@ -6,7 +6,7 @@ use std::time::Duration;
 use forest_basics::id::NodeId;
 use forest_core::rpc::ListClients;
 
-use super::Executor;
+use super::{Executor, load_balancer};
 use crate::error::CliError;
 use crate::machines::ManagedHostnames;
 use crate::plan::locked_out_clients::ClientAccessChange;
@@ -63,6 +63,7 @@ pub(super) async fn assess_clients(executor: &Executor<'_>, plan: &mut Plan) -> 
     let hostnames = &plan.document.spec.clients.hostnames;
     // Other plans, such as the removal of a user, must work without the provider's API.
     let concerns_dns = plan.document.spec.clients != executor.document.spec.clients
+        || plan.document.spec.hetzner.load_balancer != executor.document.spec.hetzner.load_balancer
         || plan.requests_certificates(&executor.document)
         || plan.operations.iter().any(|operation| {
             matches!(operation, Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_))
@@ -96,12 +97,15 @@ pub(super) async fn publish_addresses(
 
 /// Withdraws `nodes`, and lets those that are running serve clients until no resolver has their addresses. A resumed
 /// command waits again, because it cannot know when the records were removed.
-#[expect(clippy::disallowed_methods, reason = "the caches of resolvers cannot be observed")]
 pub(super) async fn withdraw_addresses(
-    executor: &Executor<'_>,
+    executor: &mut Executor<'_>,
     nodes: &[NodeId],
     progress: &mut ProgressReporter,
 ) -> Result<(), CliError> {
+    if !executor.document.balanced_addresses().is_empty() {
+        return load_balancer::drain(executor, nodes, progress).await;
+    }
+
     let ttl = publish_addresses(executor, nodes).await?;
     if ttl.is_zero() {
         return Ok(());
@@ -109,13 +113,21 @@ pub(super) async fn withdraw_addresses(
 
     for node in nodes {
         if executor.forest.member_health(node).await.is_ok() {
-            progress.set_status(
-                node.as_str(),
-                &format!("withdrawn from DNS; waiting {} s for caches to expire", ttl.as_secs()),
-            );
-            tokio::time::sleep(ttl).await;
+            wait_for_resolvers(node.as_str(), "withdrawn from DNS", ttl, progress).await;
             break;
         }
     }
     Ok(())
+}
+
+/// Waits for the `ttl` of records, and shows the `change` to them as the progress of `subject`.
+#[expect(clippy::disallowed_methods, reason = "the caches of resolvers cannot be observed")]
+pub(super) async fn wait_for_resolvers(
+    subject: &str,
+    change: &str,
+    ttl: Duration,
+    progress: &mut ProgressReporter,
+) {
+    progress.set_status(subject, &format!("{change}; waiting {} s for caches to expire", ttl.as_secs()));
+    tokio::time::sleep(ttl).await;
 }

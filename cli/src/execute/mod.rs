@@ -25,6 +25,7 @@ mod client_addresses;
 mod commit;
 mod data_guard;
 mod delivery;
+mod load_balancer;
 pub(crate) mod logins;
 mod monitoring_access;
 mod next_step;
@@ -299,9 +300,21 @@ impl<'a> Executor<'a> {
         }
 
         match operation {
-            Operation::ApplySettings(settings) => settings::apply_settings(self, settings, progress).await?,
+            Operation::ApplySettings(settings) => {
+                settings::apply_settings(self, settings, progress).await?;
+                if settings.changes_ports {
+                    load_balancer::update(self, progress).await?;
+                    load_balancer::await_service(self, &[], progress).await?;
+                }
+            }
             Operation::Roll(roll) => roll::roll(self, roll, progress).await?,
-            Operation::StartNodes(start) => start_nodes::start_nodes(self, start, progress).await?,
+            Operation::StartNodes(start) => {
+                // The founders need the load balancer for their certificates, and further nodes may need a larger one.
+                if self.document.spec.hetzner.load_balancer && load_balancer::is_updated_by(operation) {
+                    load_balancer::update(self, progress).await?;
+                }
+                start_nodes::start_nodes(self, start, progress).await?;
+            }
             Operation::RemoveNodes(removal) => remove_nodes::remove_nodes(self, removal, progress).await?,
             Operation::Rescue(lost) => remove_nodes::rescue(self, lost, progress).await?,
             Operation::Task(task) => task::run_task(self, task, progress).await?,
@@ -319,7 +332,10 @@ impl<'a> Executor<'a> {
             }
             Operation::MoveShare(share_move) => share::move_share(self, share_move, progress).await?,
             Operation::EncryptRoutes => tunnel::encrypt_routes(self, progress).await?,
-            Operation::AwaitRecovery => recovery::await_recovery(self, progress).await?,
+            Operation::AwaitRecovery => {
+                load_balancer::update(self, progress).await?;
+                recovery::await_recovery(self, progress).await?;
+            }
         }
 
         acknowledge::acknowledge_losses_of(self, &accepted_losses).await?;
@@ -339,6 +355,7 @@ impl<'a> Executor<'a> {
                     certificates::await_new_certificates(self, &start.nodes, progress).await;
                 }
                 client_addresses::publish_addresses(self, &[]).await?;
+                load_balancer::await_service(self, &[], progress).await?;
             }
             _ => {}
         }

@@ -21,7 +21,7 @@ use crate::execute::roll::require_quorum_without;
 use crate::execute::server_options::OPTIONS_WITH_SECRETS;
 use crate::execute::task::check_task;
 use crate::execute::unused_binaries::discard_refused;
-use crate::execute::{Executor, ssh_keys};
+use crate::execute::{Executor, load_balancer, ssh_keys};
 use crate::machines::MachineQuote;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, render_machine_installs};
 use crate::plan::logins::NeededLogins;
@@ -125,6 +125,7 @@ pub(crate) async fn preflight(
         describe_firewall(executor, document, summary).await;
     }
 
+    load_balancer::describe(executor, plan).await?;
     ssh_keys::select(executor, plan).await?;
     if !plan.summary.changes.is_empty() {
         assess_clients(executor, plan).await?;

@@ -9,6 +9,7 @@ use crate::ui::pluralize;
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 pub struct MonthlyCost {
     pub servers: usize,
+    pub load_balancers: usize,
     /// Number of Storage Boxes. They hold the registry, so they remain after the last forest is torn down.
     pub storage_boxes: usize,
     /// Monthly cost, excluding tax, traffic and IPv4 addresses.
@@ -20,23 +21,24 @@ pub struct MonthlyCost {
 impl MonthlyCost {
     /// Returns a one-line summary for the operator, or `None` if there are no billable resources.
     pub fn summary(&self) -> Option<String> {
-        let Self { servers, storage_boxes, monthly, currency } = self;
+        let Self { servers, load_balancers, storage_boxes, monthly, currency } = self;
         let boxes = if *storage_boxes == 1 { "Storage Box" } else { "Storage Boxes" };
         let mut parts: Vec<String> = Vec::new();
         if *servers > 0 {
             parts.push(pluralize(*servers, "server"));
         }
+        if *load_balancers > 0 {
+            parts.push(pluralize(*load_balancers, "load balancer"));
+        }
         if *storage_boxes > 0 {
             parts.push(format!("{storage_boxes} {boxes}"));
         }
-        if parts.is_empty() {
-            return None;
-        }
+        let last = parts.pop()?;
+        let resources = if parts.is_empty() { last } else { format!("{} and {last}", parts.join(", ")) };
 
         Some(format!(
-            "cost:     {monthly:.2} {currency} per month for {} managed by morpheus, excluding tax, \
-             traffic and IPv4 addresses",
-            parts.join(" and ")
+            "cost:     {monthly:.2} {currency} per month for {resources} managed by morpheus, excluding tax, \
+             traffic and IPv4 addresses"
         ))
     }
 }
@@ -49,6 +51,7 @@ mod tests {
     fn monthly_cost_summary_states_the_number_of_servers_and_storage_boxes() {
         let cost = |servers, storage_boxes, monthly| MonthlyCost {
             servers,
+            load_balancers: 0,
             storage_boxes,
             monthly,
             currency: "EUR".into(),

@@ -12,6 +12,7 @@ pub mod cost;
 pub(crate) mod discovery;
 pub(crate) mod dispatch;
 pub mod hetzner;
+pub(crate) mod load_balancer;
 pub mod local;
 pub mod name_generator;
 pub(crate) mod new_operators;
@@ -38,6 +39,7 @@ use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{AuthorizedKey, HetznerSpec, MachineProviderKind};
 
 use self::cost::MonthlyCost;
+use self::load_balancer::LoadBalancers;
 use self::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
 use self::shutdown::ForestShutdown;
 use self::ssh_keys::SshKeyStore;
@@ -201,8 +203,8 @@ impl Provider {
 
 /// The machines on which a forest's nodes run.
 ///
-/// Only optional features have defaults: a cloud firewall, DNS records, ssh keys, binaries and accounts on the share,
-/// costs, and the control of local processes.
+/// Only optional features have defaults: a cloud firewall, DNS records, a load balancer, ssh keys, binaries and accounts
+/// on the share, costs, and the control of local processes.
 #[async_trait(?Send)]
 pub(crate) trait Machines {
     /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
@@ -354,6 +356,11 @@ pub(crate) trait Machines {
 
     /// Returns the store of the machines' ssh keys, if the spec decides who may log in.
     fn ssh_key_store(&self) -> Option<&dyn SshKeyStore> {
+        None
+    }
+
+    /// Returns the provider's load balancers, if it has any.
+    fn load_balancers(&self) -> Option<&dyn LoadBalancers> {
         None
     }
 

@@ -103,7 +103,7 @@ impl Plan {
         }
 
         self.summary.notes.push(format!(
-            "morpheus does not maintain the DNS records of {}; unless they lead to the nodes, the CA issues no \
+            "morpheus does not maintain the DNS records of {}; unless they lead to the forest, the CA issues no \
              certificate, and `apply` fails and lists the records to create",
             format_name_list(&names)
         ));
@@ -115,7 +115,7 @@ fn automatic_ports(spec: &ForestSpec) -> BTreeSet<u16> {
     entries.filter_map(|entry| entry.tls_port).collect()
 }
 
-fn count_staying_members(document: &ForestDocument) -> usize {
+pub(super) fn count_staying_members(document: &ForestDocument) -> usize {
     document.membership.members.iter().filter(|member| member.state != MemberState::Leaving).count()
 }
 

@@ -87,8 +87,19 @@ impl Plan {
         later.nodes.retain(|node| !removed.contains(&node));
 
         let mut effects = ClientEffects::of_removal(removed.iter().copied(), addresses_of);
+        effects.has_load_balancer = self.document.spec.hetzner.load_balancer;
+        if previous.spec.hetzner.load_balancer && !effects.has_load_balancer {
+            effects
+                .removed_addresses
+                .extend(previous.load_balancer().addresses.iter().map(IpAddr::to_string));
+        }
+        // A name that leads to the load balancer outlasts the nodes, even if the user maintains it.
+        let lasting_names = if effects.has_load_balancer { &signed.hostnames } else { managed };
         (effects.managed_hostnames, effects.unmanaged_hostnames) =
             later.hostnames.iter().cloned().partition(|name| managed.contains(name));
+        if effects.has_load_balancer && previous.spec.hetzner.load_balancer {
+            effects.unmanaged_hostnames.retain(|name| !earlier.hostnames.contains(name));
+        }
         effects
             .removed_addresses
             .extend(earlier.hostnames.iter().filter(|name| !later.hostnames.contains(name)).cloned());
@@ -116,7 +127,7 @@ impl Plan {
 
             // A plan that takes nothing away must not be refused for what a revocation has done.
             let is_stranded = !effects.removed_addresses.is_empty()
-                && known.as_ref().is_some_and(|known| !known.reach(&later, managed));
+                && known.as_ref().is_some_and(|known| !known.reach(&later, lasting_names));
             if is_stranded {
                 known = None;
                 effects.stranded_users.push(name.clone());

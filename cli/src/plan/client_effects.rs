@@ -24,6 +24,9 @@ pub(crate) struct ClientEffects {
     /// The host names that the operator must keep current.
     #[serde(skip)]
     pub(crate) unmanaged_hostnames: Vec<String>,
+    /// Whether the host names are to lead to a load balancer instead of the nodes.
+    #[serde(skip)]
+    pub(crate) has_load_balancer: bool,
 }
 
 impl ClientEffects {
@@ -67,9 +70,13 @@ impl ClientEffects {
             lines.push(format!("these addresses go away: {}", self.removed_addresses.join(", ")));
         }
         if !self.managed_hostnames.is_empty() {
-            lines.push(format!("the DNS records of {} follow the nodes", self.managed_hostnames.join(", ")));
+            let goal = if self.has_load_balancer { "lead to the load balancer" } else { "follow the nodes" };
+            lines.push(format!("the DNS records of {} {goal}", self.managed_hostnames.join(", ")));
         }
-        if !self.unmanaged_hostnames.is_empty() && !self.removed_addresses.is_empty() {
+        if !self.unmanaged_hostnames.is_empty() && self.has_load_balancer {
+            let names = self.unmanaged_hostnames.join(", ");
+            lines.push(format!("make sure that {names} leads only to the load balancer"));
+        } else if !self.unmanaged_hostnames.is_empty() && !self.removed_addresses.is_empty() {
             lines.push(format!(
                 "make sure that {} leads only to the remaining and new nodes",
                 self.unmanaged_hostnames.join(", ")

@@ -12,12 +12,13 @@ use crate::record::deployment::DeploymentSection;
 const KEPT_BACKUPS: usize = 7;
 
 /// The keys that protect data or keep others out, so that an outdated file must not remove them unnoticed.
-const PROTECTION_KEYS: [&str; 7] = [
+const PROTECTION_KEYS: [&str; 8] = [
     "backup.every",
     "backup.keep",
     "backup.recipients",
     "backup.to",
     "clients.local_users",
+    "hetzner.load_balancer",
     "notify.heartbeat_url",
     "notify.url",
 ];

@@ -20,6 +20,7 @@ mod encryption;
 pub(crate) mod engine_files;
 pub(crate) mod journal;
 pub(crate) mod limits;
+mod load_balancer;
 pub(crate) mod locked_out_clients;
 pub(crate) mod logins;
 pub(crate) mod majority;
@@ -107,6 +108,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
 
     planner.check_tls_ports()?;
     planner.check_automatic_certificates()?;
+    planner.check_load_balancer()?;
     planner.apply_settings()?;
     planner.roll_server_config()?;
 
@@ -133,6 +135,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.encrypt_routes()?;
     planner.check_webhooks()?;
     planner.warn_of_missing_model();
+    planner.note_cost_of_a_death();
     planner.note_silent_nodes();
     planner.note_leader_changes();
     Ok(planner.plan)

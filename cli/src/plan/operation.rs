@@ -54,7 +54,8 @@ pub(crate) enum Operation {
 pub(crate) struct SettingsChange {
     /// A user that may lose access. An unreachable node keeps granting it, so every node must then confirm.
     pub(crate) revoked_user: Option<String>,
-    /// Whether the provider's firewall or a TLS port is affected. A change of users alone needs no access to the provider.
+    /// Whether the provider's firewall, its load balancer or a TLS port is affected. A change of users alone needs no
+    /// access to the provider.
     pub(crate) changes_ports: bool,
     /// Whether `clients.local_users` changes, which every node must confirm.
     pub(crate) changes_local_users: bool,

@@ -132,6 +132,7 @@ impl Planner<'_> {
             || before.monitoring_from != after.monitoring_from
             || before.ports != after.ports
             || before.acme != after.acme
+            || before.hetzner.load_balancer != after.hetzner.load_balancer
             || self.observed.document.tls_ports_digest() != self.target.document.tls_ports_digest();
         let mut settings =
             SettingsChange { revoked_user, changes_ports, changes_local_users, changes_accounts };

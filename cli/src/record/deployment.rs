@@ -6,7 +6,7 @@
 
 use forest_basics::binary_location::BinaryLocation;
 use forest_basics::reason::Reason;
-use forest_core::signed_document::ForestDocument;
+use forest_core::signed_document::{ForestDocument, LOAD_BALANCER_SECTION, SignedLoadBalancer};
 use forest_core::spec::MachineProviderKind;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -54,6 +54,10 @@ impl DeploymentSection for SignedBinaries {
 
 impl DeploymentSection for StoredEngineLaunchOptions {
     const KEY: &'static str = "launch_options";
+}
+
+impl DeploymentSection for SignedLoadBalancer {
+    const KEY: &'static str = LOAD_BALANCER_SECTION;
 }
 
 /// The name of the spec file with which `apply` last changed the forest, without its directory.

@@ -812,6 +812,9 @@ reasons! {
         "pass --accept-address-change, and give those clients the new addresses; docs/guides/clients.md describes a lasting address";
     /// The DNS records of a name in `clients.hostnames` could not be updated.
     DnsRecords = "dns_records", "check the zone in the Hetzner Console, and run `morpheus node repair FOREST`";
+    /// The forest's load balancer is missing, differs from the spec, or does not reach the nodes.
+    LoadBalancer = "load_balancer",
+        "check the load balancer in the Hetzner Console, and run `morpheus node repair FOREST`";
     /// The forest has no such user.
     UserUnknown = "user_unknown", "choose one of the listed users";
     /// The command needs confirmation, but is not running interactively.

@@ -35,7 +35,10 @@ use crate::spec::server_config::ServerConfigProgress;
 pub use acme::{AcmeCertificateReport, AcmeFailure, AcmeReport};
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
-pub use events::{NimsforestEventsReport, NimsforestExitReport, ParkCause};
+pub use events::{
+    ApplicationSummary, EventCounts, FinishedEvents, NimsforestEventsReport, NimsforestExitReport,
+    NimsforestFailure, ParkCause,
+};
 pub use jetstream::{JetStreamUsageReport, LowDiskReport};
 pub use monitoring::{
     ForestProblem, NotificationReport, NotificationStage, NotifiedProblem, ScheduledVerificationReport,

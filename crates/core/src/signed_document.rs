@@ -21,6 +21,7 @@ mod admission;
 mod backup;
 mod dropped_secrets;
 mod engine_variable;
+mod load_balancer;
 mod membership;
 mod operation;
 mod retired_keys;
@@ -58,6 +59,7 @@ use crate::spec::{ForestSpec, NotifyUrls};
 pub use acknowledgements::AcknowledgedLoss;
 pub use admission::{AdmissionError, FormerMember};
 pub use engine_variable::EngineVariable;
+pub use load_balancer::{BalancerCheck, LOAD_BALANCER_SECTION, SignedLoadBalancer};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
 pub use retired_passwords::RetiredPassword;
@@ -173,7 +175,8 @@ pub struct ForestDocument {
     /// The names of the secrets that the forest no longer has, each with the number of the first node that never had it.
     pub dropped_secrets: BTreeMap<String, u64>,
     /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. morpheus
-    /// defines the format of each section. Agents read only the [hosts](crate::diagnosis::node_hosts), which they display.
+    /// defines the format of each section. Agents read only the [hosts](crate::diagnosis::node_hosts), which they display,
+    /// and the [load balancer](Self::load_balancer).
     pub deployment: BTreeMap<String, Value>,
     /// The keys that this version does not know. They are signed again unchanged.
     unknown_keys: Map<String, Value>,

@@ -341,7 +341,7 @@ pub(crate) struct HetznerActionResponse {
     pub(crate) action: HetznerAction,
 }
 
-fn label_selector_target(selector: &str) -> Value {
+pub(crate) fn label_selector_target(selector: &str) -> Value {
     json!({"type": "label_selector", "label_selector": {"selector": selector}})
 }
 

@@ -1,7 +1,7 @@
 //! A thin client for the parts of Hetzner's Cloud and Storage Box APIs that morpheus uses.
 //!
 //! - [`credentials`] validates the token and the endpoint.
-//! - [`types`] has the request and response types, and [`endpoints`] and [`dns`] have the requests.
+//! - [`types`] has the request and response types, and [`endpoints`], [`dns`] and [`load_balancers`] have the requests.
 //! - [`storage`] and [`subaccounts`] cover Storage Boxes, which a different host serves.
 //! - [`actions`] waits for the operations that a request has started.
 //! - `transport` adds the token, the limits, rate limiting and all retries to each request.
@@ -21,6 +21,7 @@ pub mod credentials;
 pub mod dns;
 pub mod endpoints;
 pub mod error;
+pub mod load_balancers;
 mod rate_limit;
 pub mod storage;
 pub mod subaccounts;

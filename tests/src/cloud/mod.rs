@@ -32,7 +32,8 @@ pub use tunnel::SshTunnel;
 
 use crate::apache::{ApacheOptions, ApacheServer, PORT, SUBACCOUNT_PORT, USER};
 use crate::fake_hetzner::{
-    FakeHetzner, FakeHetznerCallbacks, STORAGE_BOX_DOMAIN, StorageBoxDnsServer, StorageBoxSubaccountLogin,
+    FakeHetzner, FakeHetznerCallbacks, HaproxyLoadBalancers, STORAGE_BOX_DOMAIN, StorageBoxDnsServer,
+    StorageBoxSubaccountLogin,
 };
 use crate::netns::SimulatedHostsBridgeNetwork;
 use crate::wait::wait_until;
@@ -337,6 +338,30 @@ impl SimulatedCloud {
         let id =
             servers.iter().find(|server| server["name"] == name).and_then(|server| server["id"].as_u64());
         self.servers.delete(id.expect("no server has that name"));
+    }
+
+    /// Cuts the power of a simulated machine permanently. Unlike after [`Self::crash_machine`], no peer sees its
+    /// connections close.
+    ///
+    /// # Panics
+    /// Panics if no running server has that name.
+    pub fn power_off(&self, name: &str) {
+        let servers = self.api.project().resources("servers");
+        let server = servers.iter().find(|server| server["name"] == name);
+        let id = server.and_then(|server| server["id"].as_u64()).expect("no server has that name");
+        let host = self.servers.running().get(&id).expect("the server is not running").0;
+
+        self.network().disconnect(host).expect("failed to disconnect the machine");
+        self.servers.delete(id);
+        if let Some(server) = self.api.project().table("servers").get_mut(&id) {
+            server["status"] = "off".into();
+        }
+    }
+
+    /// Makes the project's load balancers pass connections, until the result is dropped. It needs HAProxy.
+    #[must_use]
+    pub fn run_load_balancers(&self) -> HaproxyLoadBalancers {
+        HaproxyLoadBalancers::start(&self.api, self.network().namespace(self.add_outside_host()))
     }
 
     /// Lets the ssh of `cli` reach the simulated machines that are currently running. Each accepts only its authorized keys.

@@ -95,6 +95,6 @@ pub fn pricing() -> Value {
                        "primary_ips": [{"type": "ipv4", "prices": prices}], "server_types": []}})
 }
 
-fn price(net: f64, digits: usize) -> Value {
+pub(super) fn price(net: f64, digits: usize) -> Value {
     json!({"net": format!("{net:.digits$}"), "gross": format!("{:.digits$}", net * 1.19)})
 }

@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 
 use super::faults::InjectedApiFault;
 use super::world::{ApiErrorResponse, FakeHetznerProject, RecordedApiRequest};
-use super::{FakeHetznerHandlerState, TOKEN, boxes, catalogue, keys, networks, servers, zones};
+use super::{
+    FakeHetznerHandlerState, TOKEN, boxes, catalogue, keys, load_balancers, networks, servers, zones,
+};
 
 /// Interval at which a request held back by fault injection checks whether it has been released.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -147,6 +149,11 @@ fn dispatch(
         ("POST", ["zones", id, "rrsets", name, kind, "actions", action]) => {
             zones::change_records(&mut shared.project(), number(id), [name, kind, action], body)
         }
+        ("POST", ["load_balancers"]) => load_balancers::create(&mut shared.project(), body),
+        ("POST", ["load_balancers", id, "actions", action]) => {
+            load_balancers::change(&mut shared.project(), number(id), action, body)
+        }
+        ("DELETE", ["load_balancers", id]) => load_balancers::delete(&mut shared.project(), number(id)),
         ("POST", ["networks"]) => networks::create(&mut shared.project(), body),
         ("DELETE", ["networks", id]) => networks::delete(&mut shared.project(), number(id)),
         ("POST", ["zones"]) => zones::create(&mut shared.project(), body),

@@ -11,8 +11,10 @@ mod boxes;
 pub mod catalogue;
 mod dns;
 pub mod faults;
+mod haproxy;
 mod http;
 mod keys;
+mod load_balancers;
 mod networks;
 mod servers;
 pub mod world;
@@ -28,6 +30,7 @@ use tokio::runtime::Runtime;
 
 pub use dns::{STORAGE_BOX_DOMAIN, StorageBoxDnsServer, SubaccountDelays};
 pub use faults::{ApiFaultInjectionRule, InjectedApiFault};
+pub use haproxy::HaproxyLoadBalancers;
 pub use world::{FakeHetznerProject, RecordedApiRequest};
 
 /// The only API token that the fake Hetzner API accepts.

@@ -74,6 +74,7 @@ impl FakeHetznerProject {
             ("locations", catalogue::locations()),
             ("server_types", catalogue::server_types()),
             ("images", catalogue::images()),
+            ("load_balancer_types", super::load_balancers::types()),
             ("storage_box_types", super::boxes::types()),
         ];
         for (kind, resources) in catalogue_tables {

@@ -26,9 +26,9 @@ pub(crate) fn cloud_with_backing(
 #[track_caller]
 pub(crate) fn assert_no_cloud_resources(cloud: &SimulatedCloud) {
     let project = cloud.api.project();
-    let remaining = ["servers", "firewalls", "placement_groups", "ssh_keys", "subaccounts"]
+    let remaining = ["servers", "firewalls", "placement_groups", "ssh_keys", "subaccounts", "load_balancers"]
         .map(|kind| project.names(kind));
-    assert_eq!(remaining, [const { BTreeSet::new() }; 5]);
+    assert_eq!(remaining, [const { BTreeSet::new() }; 6]);
 }
 
 /// Asserts that no forest left a server, firewall, placement group, SSH key, forest record, registry entry, secret or

@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::LOCATION;
 use super::project::HetznerProject;
 
-/// Three servers are planted, one is added and one is a replacement.
-const MAX_SERVERS: f64 = 5.0;
+/// Three servers are planted, one is added, one is a replacement, and one stands behind the load balancer.
+const MAX_SERVERS: f64 = 6.0;
 /// Hetzner bills every started hour. The time limit and the cleanup take less than two, which can overlap three.
 const MAX_BILLED_HOURS: f64 = 3.0;
 
@@ -31,7 +31,13 @@ impl LivePurchasePlan {
         let architecture = if cfg!(target_arch = "aarch64") { "arm" } else { "x86" };
         let server_types = project.list("server_types").await?;
         let box_types = project.list("storage_box_types").await?;
-        Self::from_prices(architecture, &server_types, &box_types, &project.pricing().await?)
+        let mut plan = Self::from_prices(architecture, &server_types, &box_types, &project.pricing().await?)?;
+
+        let balancer_types = project.list("load_balancer_types").await?;
+        let smallest = cheapest_first(balancer_types.iter()).into_iter().take(1);
+        let hourly = highest_price(smallest, "price_hourly").context("Hetzner offers no load balancer")?;
+        plan.max_cost += hourly * MAX_BILLED_HOURS;
+        Ok(plan)
     }
 
     fn from_prices(
@@ -75,8 +81,8 @@ impl fmt::Display for LivePurchasePlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "The check orders the smallest Storage Box and {MAX_SERVERS} servers ({}), and deletes them within two \
-             hours.\nMaximum cost: {:.2} {} including VAT.",
+            "The check orders the smallest Storage Box and load balancer and {MAX_SERVERS} servers ({}), and deletes \
+             them within two hours.\nMaximum cost: {:.2} {} including VAT.",
             self.server_types.join(" or "),
             (self.max_cost * 100.0).ceil() / 100.0,
             self.currency
@@ -144,8 +150,8 @@ mod tests {
         let plan = LivePurchasePlan::from_prices("x86", &servers, &boxes, &pricing).unwrap();
 
         assert_eq!(plan.server_types, ["cx23", "cpx22"]);
-        // (5 servers * (2.00 + 0.50) + 1.00) * 3 hours + a setup fee of 1.00.
-        assert!(plan.to_string().contains("Maximum cost: 41.50 EUR"), "{plan}");
+        // (6 servers * (2.00 + 0.50) + 1.00) * 3 hours + a setup fee of 1.00.
+        assert!(plan.to_string().contains("Maximum cost: 49.00 EUR"), "{plan}");
         assert!(LivePurchasePlan::from_prices("arm", &servers, &boxes, &pricing).is_err());
     }
 }

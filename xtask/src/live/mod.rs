@@ -5,6 +5,7 @@
 
 mod certificate;
 mod cost;
+mod load_balancer;
 mod project;
 mod scenario;
 mod session;

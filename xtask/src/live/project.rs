@@ -1,7 +1,9 @@
 //! The live check's own access to the Hetzner API. It shares no code with morpheus, so that the cleanup works even if
 //! morpheus is what is broken. It deletes only what [`CreatedResourceFilter`] matches.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -13,8 +15,16 @@ use serde_json::{Value, json};
 
 /// The kinds of resources that the check creates, in an order in which they can be deleted. A Storage Box's subaccounts
 /// and a server's addresses are deleted with it.
-const RESOURCE_KINDS: [&str; 7] =
-    ["servers", "networks", "zones", "firewalls", "placement_groups", "ssh_keys", "storage_boxes"];
+const RESOURCE_KINDS: [&str; 8] = [
+    "load_balancers",
+    "servers",
+    "networks",
+    "zones",
+    "firewalls",
+    "placement_groups",
+    "ssh_keys",
+    "storage_boxes",
+];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_TIMEOUT: Duration = Duration::from_mins(15);
 /// Pause between two rounds of the cleanup, which saves requests. Hetzner allows 3,600 per hour.
@@ -105,6 +115,13 @@ impl HetznerProject {
         self.request(Method::POST, "zones", Some(body)).await?["zone"]["id"]
             .as_u64()
             .context("the new zone has no id")
+    }
+
+    /// Returns the addresses in the records of a zone.
+    pub(super) async fn published_addresses(&self, zone: u64) -> anyhow::Result<BTreeSet<IpAddr>> {
+        let sets = self.list(&format!("zones/{zone}/rrsets")).await?;
+        let records = sets.iter().filter_map(|set| set["records"].as_array()).flatten();
+        Ok(records.filter_map(|record| record["value"].as_str()?.parse().ok()).collect())
     }
 
     /// Creates a private network, which is free, with the name `forest` and the labels by which the cleanup finds it.

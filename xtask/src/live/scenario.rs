@@ -11,7 +11,7 @@ use async_nats::{ConnectOptions, jetstream};
 use super::certificate::LiveCheckCa;
 use super::project::{CreatedResourceFilter, HetznerProject, describe};
 use super::session::LiveCheckSession;
-use super::ssh_keys;
+use super::{load_balancer, ssh_keys};
 use crate::retry::retry;
 use crate::sample_stream::{count_messages, create_stream, publish};
 
@@ -84,6 +84,20 @@ pub(super) async fn run(
     ssh_keys::remove_first_key(session, &nodes).await?;
     verify_and_publish(session, published).await?;
 
+    tear_down(session, project, created, zone).await?;
+
+    load_balancer::plant_and_verify(session, project, created, zone).await?;
+    tear_down(session, project, created, zone).await
+}
+
+/// Tears the forest down, and checks that nothing is left of it.
+async fn tear_down(
+    session: &mut LiveCheckSession,
+    project: &HetznerProject,
+    created: &CreatedResourceFilter,
+    zone: u64,
+) -> anyhow::Result<()> {
+    let forest = session.forest.clone();
     session.run(&["teardown", &forest, "--yes"]).await?;
     let mut leftovers = project.created_resources(created).await?;
     leftovers.retain(|resource| !["storage_boxes", "zones", "networks"].contains(&resource.kind));
@@ -157,10 +171,7 @@ async fn check_records_and_placement(
     created: &CreatedResourceFilter,
     zone: u64,
 ) -> anyhow::Result<()> {
-    let sets = project.list(&format!("zones/{zone}/rrsets")).await?;
-    let records = sets.iter().filter_map(|set| set["records"].as_array()).flatten();
-    let published: BTreeSet<IpAddr> =
-        records.filter_map(|record| record["value"].as_str()?.parse().ok()).collect();
+    let published = project.published_addresses(zone).await?;
     let expected = server_addresses(project, created).await?;
     ensure!(published == expected, "the DNS zone has {published:?}, but the servers have {expected:?}");
     let resources = project.created_resources(created).await?;

@@ -11,6 +11,7 @@ const SYSTEM_TEST_PACKAGES: &[&str] = &[
     "bash",
     "binutils",
     "e2fsprogs",
+    "haproxy",
     "iproute2",
     "libfaketime",
     "mount",

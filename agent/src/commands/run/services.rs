@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::acme::AcmeService;
-use crate::application_ports::ApplicationPorts;
+use crate::application_ports::{ApplicationPorts, balancer_check};
 use crate::commands::AgentCliCommandError;
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
@@ -30,7 +30,7 @@ use crate::nimsforest::fence::LeaseFence;
 use crate::nimsforest::lease::keeper::LeaderLeaseKeeper;
 use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::queue::holding::HoldingStreamRetirement;
-use crate::nimsforest::queue::{self, exits};
+use crate::nimsforest::queue::{self, exits, logged_failures};
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::run_store_sync;
 use crate::nimsforest::webhooks::WebhookService;
@@ -183,7 +183,8 @@ impl Services {
         let exchange = Arc::new(exchange);
 
         let router =
-            health::router(self.context.clone(), exchange.clone(), self.streams.clone(), ports.evictions());
+            health::router(self.context.clone(), exchange.clone(), self.streams.clone(), ports.evictions())
+                .merge(balancer_check::router(self.context.clone(), ports.clone()));
         let tls = health_port_tls(&self.context.settings, self.context.observed.clone());
         self.spawn(
             "health-port",
@@ -296,6 +297,10 @@ impl Services {
         }
 
         self.spawn("nimsforest-exits", exits::follow_exits(self.context.clone(), children.engine.status()));
+        self.spawn(
+            "nimsforest-failures",
+            logged_failures::follow_logged_failures(self.context.clone(), children.engine.status()),
+        );
         self.spawn("river-check", queue::await_stream(self.context.clone()));
 
         let keeper = Arc::new(LeaderLeaseKeeper::load(&self.context.settings));

@@ -38,6 +38,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 const MESSAGES_PER_ROUND: usize = 4;
 /// Number of rounds from one heartbeat to the next.
 const HEARTBEAT_ROUNDS: u32 = 12;
+/// Time without an operational NimsForest after which the heartbeat stops. A failover takes about 20 seconds.
+const FAILOVER_ALLOWANCE: Duration = Duration::from_secs(45);
 /// Number of rounds from a failed request to the next attempt.
 const RETRY_ROUNDS: u32 = 3;
 /// Time for which a node whose request has failed leaves the sending to the others.
@@ -105,6 +107,7 @@ impl Notifier {
         let mut messages = Destination::default();
         let mut heartbeats = Destination::default();
         let mut responding_nodes = Vec::new();
+        let mut last_operational = None;
         let mut rounds = interval(ROUND_INTERVAL);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -161,10 +164,14 @@ impl Notifier {
             }
             ledger.save();
 
+            if forest.is_application_operational() {
+                last_operational = Some(Instant::now());
+            }
             if heartbeats.begin_round()
                 && let Some(url) = &urls.heartbeat
                 && is_sender
                 && forest.is_serving()
+                && last_operational.is_some_and(|time| time.elapsed() < FAILOVER_ALLOWANCE)
             {
                 let result = webhook::send_heartbeat(url).await;
                 if heartbeats.record(result) {

@@ -50,6 +50,13 @@ impl<'a> NotifierRound<'a> {
         self.state.has_quorum() && self.state.reports().any(|report| report.leader.is_some())
     }
 
+    /// Returns whether the forest has another engine, or a NimsForest that runs with all of its forest.yaml.
+    pub(super) fn is_application_operational(&self) -> bool {
+        let has_nimsforest = self.state.reports().any(|report| report.nimsforest_events.is_some());
+        let mut starts = self.state.reports().filter_map(|report| report.nimsforest_start.as_ref());
+        !has_nimsforest || starts.any(|start| start.error.is_none())
+    }
+
     /// Includes the states that a command accounts for, because the ledger reports those if they last for minutes.
     fn all_problems(&self) -> impl Iterator<Item = &Problem> {
         let expected =
@@ -216,6 +223,7 @@ fn lacks_names(problem: &StreamProblem) -> bool {
 #[cfg(test)]
 mod tests {
     use forest_basics::reason::HealthStatus;
+    use forest_core::health::{HealthReport, NimsforestEventsReport, NimsforestStartResult};
     use forest_core::streams::RemedyFacts;
 
     use super::*;
@@ -262,6 +270,23 @@ mod tests {
         assert!(remedy.contains("`nats consumer rm JOBS 19 --no-context --server "), "{remedy}");
         assert!(crowded.problems().contains_key("consumer_stuck") && !crowded.would_show(ID, &notified));
         assert!(!recovered.problems().contains_key(ID) && recovered.would_show(ID, &notified));
+    }
+
+    #[test]
+    fn application_is_operational_only_while_a_node_runs_all_of_nimsforest() {
+        let node_status = status_with_supplied_certificate(80);
+        let is_operational = |nimsforest_events, nimsforest_start| {
+            let report = HealthReport { nimsforest_events, nimsforest_start, ..full_report(&node_status) };
+            NotifierRound::new(forest_state(&node_status, [("grove-node-1", Some(&report))].into_iter()))
+                .is_application_operational()
+        };
+        let events = || Some(NimsforestEventsReport::default());
+        let start = |error: Option<&str>| Some(NimsforestStartResult { error: error.map(str::to_owned) });
+
+        assert!(is_operational(None, None) && is_operational(events(), start(None)));
+        assert!(
+            !is_operational(events(), None) && !is_operational(events(), start(Some("it keeps exiting")))
+        );
     }
 
     #[test]

@@ -7,6 +7,7 @@ use forest_basics::fault::Fault;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
+use forest_basics::sanitize;
 use forest_basics::secret::Secret;
 use forest_core::health::{ForestProblem, NotificationStage, NotifiedProblem};
 use forest_core::spec::{NotifySpec, NotifyUrls};
@@ -16,12 +17,14 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 use url::Url;
 
-use super::chat_text;
+use super::chat_text::{self, ChatService};
 use super::ledger::NotificationLedger;
 use crate::config::AgentSettings;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a refusal from Telegram that is quoted.
+const MAX_REFUSAL_BYTES: usize = 512;
 
 /// A request that the receiver has not accepted.
 struct RequestFailure {
@@ -79,12 +82,15 @@ pub(super) async fn send_next(
     has_ended: impl Fn(&str, &ForestProblem) -> bool,
 ) -> Option<Result<(), Fault>> {
     let (id, next) = ledger.next_message(has_ended)?;
-    let mut result = send(url, Some(problem_body(forest, &id, &next))).await;
+    let service = ChatService::of(url.expose());
+    let mut result = send(url, Some(problem_body(service, forest, &id, &next))).await;
     if result.as_ref().is_err_and(RequestFailure::may_concern_message) {
-        result = send(url, Some(problem_body(forest, &id, &without_details(forest, &next)))).await;
+        result = send(url, Some(problem_body(service, forest, &id, &without_details(forest, &next)))).await;
     }
 
-    let is_given_up = result.as_ref().is_err_and(RequestFailure::concerns_message);
+    // Telegram takes any plain text. Its status 400 means an unknown chat, and the message must outlast that mistake.
+    let is_given_up =
+        service == ChatService::Slack && result.as_ref().is_err_and(RequestFailure::concerns_message);
     if is_given_up {
         tracing::warn!(problem = id, "the webhook refuses this notification; skipping it");
     }
@@ -104,16 +110,16 @@ fn without_details(forest: &ForestId, record: &NotifiedProblem) -> NotifiedProbl
     NotifiedProblem { problem, ..record.clone() }
 }
 
-fn problem_body(forest: &ForestId, id: &str, record: &NotifiedProblem) -> Value {
+fn problem_body(service: ChatService, forest: &ForestId, id: &str, record: &NotifiedProblem) -> Value {
     let ForestProblem { reason, nodes, message, remedy } = &record.problem;
     let text = if record.stage == NotificationStage::Resolved {
         // Further lines describe the forest as it was at the start.
         let summary = message.lines().next().unwrap_or_default();
-        chat_text::render(&format!("Resolved in forest {forest}. The problem was: {summary}"), None)
+        chat_text::render(service, &format!("Resolved in forest {forest}. The problem was: {summary}"), None)
     } else {
         // The message may be delivered much later.
         let description = format!("Problem in forest {forest} at {:.0}: {message}", record.changed_at);
-        chat_text::render(&description, Some(remedy))
+        chat_text::render(service, &description, Some(remedy))
     };
     json!({
         "text": text,
@@ -163,15 +169,34 @@ async fn send(url: &Secret, body: Option<Value>) -> Result<(), RequestFailure> {
         tokio::task::spawn_blocking(|| builder.build()).await.map_err(|err| fault(err.to_string()))?;
     let client = built.map_err(transport_fault)?;
 
+    let is_telegram = ChatService::of(url.expose()) == ChatService::Telegram;
     let request = match body {
+        // Telegram takes the chat from the query, and every key of the body as a further parameter.
+        Some(body) if is_telegram => {
+            let message = json!({"text": body["text"], "link_preview_options": {"is_disabled": true}});
+            client.post(url.expose()).json(&message)
+        }
         Some(body) => client.post(url.expose()).json(&body),
         None => client.get(url.expose()),
     };
-    let status = request.send().await.map_err(transport_fault)?.status();
+    let response = request.send().await.map_err(transport_fault)?;
+    let status = response.status();
     if status.is_success() {
         return Ok(());
     }
-    Err(RequestFailure { status: Some(status), ..fault(format!("HTTP status {status}")) })
+
+    let mut cause = format!("HTTP status {status}");
+    if is_telegram && let Some(description) = read_telegram_refusal(response).await {
+        cause = format!("{cause} ({description})");
+    }
+    Err(RequestFailure { status: Some(status), ..fault(cause) })
+}
+
+/// Returns Telegram's explanation, such as `Bad Request: chat not found`.
+async fn read_telegram_refusal(response: reqwest::Response) -> Option<String> {
+    let body: Value =
+        serde_json::from_slice(&http::read_body(response, MAX_REFUSAL_BYTES).await.ok()?).ok()?;
+    Some(sanitize::line(body["description"].as_str()?).replace('`', "'"))
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ pub(crate) mod conversion;
 pub(crate) mod exits;
 pub(super) mod feeder;
 pub(crate) mod holding;
+pub(crate) mod logged_failures;
 pub(crate) mod parked;
 mod store;
 mod tree;

@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use async_nats::{Request, Subscriber};
 use forest_basics::wait::Poller;
 use forest_core::health::ParkCause;
+use forest_core::streams::format_count;
 use futures::future::try_join_all;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
@@ -187,6 +188,7 @@ impl<'a> TreeFeeder<'a> {
             queue.close_batch(&self.filter, Some(ParkCause::FailedWrites));
         } else {
             Poller::without_timeout(RETRY_INTERVAL).until(|| self.store().delete(&accepted)).await?;
+            queue.record_finished(accepted.len());
             queue.close_batch(&self.filter, None);
         }
         Ok(outcome)
@@ -298,7 +300,11 @@ impl<'a> TreeFeeder<'a> {
             return;
         }
         match parked::park(self.store(), events, cause).await {
-            Ok(()) => tracing::warn!(tree = self.filter, count = events.len(), ?cause, "parked events"),
+            Ok(()) => {
+                tracing::warn!(tree = self.filter, count = events.len(), ?cause, "parked events");
+                let events = format_count(events.len() as u64, "event");
+                self.process.queue.record_failure(format!("parked {events}: {}", cause.describe()));
+            }
             Err(err) => tracing::info!(tree = self.filter, %err, "failed to park events"),
         }
     }

@@ -16,12 +16,12 @@ use futures::StreamExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use super::WebhookService;
 use super::budget::{BodyBudget, BodyReservation};
 use super::intake::{StoreOutcome, WebhookIntake};
 use super::message::{MAX_BODY_BYTES, RelayedHeaders, RelayedRequestHead, encode};
 use super::relay::WebhookRelay;
 use super::sources::WebhookSources;
-use crate::application_ports::ApplicationPorts;
 use crate::node::nimsforest::webhooks::WebhookHandle;
 
 /// Maximum time for which a request waits for an operational NimsForest, or to be stored. GitHub gives up after ten
@@ -67,21 +67,22 @@ pub(super) fn router(
     intake: WebhookIntake,
     sources: watch::Receiver<WebhookSources>,
     handle: WebhookHandle,
-    ports: ApplicationPorts,
+    owner: WebhookService,
 ) -> Router {
     let budget = BodyBudget::new(MAX_BUFFERED_BYTES);
     let forwarder = WebhookForwarder { relay, intake, sources, handle, budget };
     let service = Router::new().fallback(forward).with_state(Arc::new(forwarder));
-    service.layer(map_response_with_state(ports, close_unusable_connection))
+    service.layer(map_response_with_state(owner, close_unusable_connection))
 }
 
 /// Keeps a sender from reusing a connection that is about to be cut, or on which a body is outstanding. That could cost
 /// it a request.
 async fn close_unusable_connection(
-    State(ports): State<ApplicationPorts>,
+    State(WebhookService { ports, settings, observed, .. }): State<WebhookService>,
     mut response: Response,
 ) -> Response {
-    if ports.is_stopping() || response.status() == StatusCode::PAYLOAD_TOO_LARGE {
+    let is_ending = ports.is_stopping() || ports.is_draining(&settings, &observed.borrow());
+    if is_ending || response.status() == StatusCode::PAYLOAD_TOO_LARGE {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     response

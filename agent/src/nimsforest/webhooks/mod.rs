@@ -186,7 +186,7 @@ impl WebhookService {
         let poller = self.settings_poller();
         let relay = WebhookRelay::new(self.settings.listen.client, handle.clone());
         let intake = WebhookIntake::new(Arc::clone(&self.settings), self.observed.clone());
-        let app = forward::router(relay, intake, sources, handle.clone(), self.ports.clone());
+        let app = forward::router(relay, intake, sources, handle.clone(), self.clone());
         handle.start_counting_responses();
 
         // The firewall may be all that limits the senders.

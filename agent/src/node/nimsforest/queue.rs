@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::health::{NimsforestEventsReport, NimsforestExitReport, ParkCause};
+use forest_basics::time::round_to_seconds;
+use forest_core::health::{
+    FinishedEvents, NimsforestEventsReport, NimsforestExitReport, NimsforestFailure, ParkCause,
+};
 use forest_core::streams::format_count;
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::watch;
@@ -60,6 +63,10 @@ struct QueueState {
     stop: Option<(u32, Instant)>,
     failed_attempts: BTreeMap<EventId, FailedAttempts>,
     contents: Option<QueueContents>,
+    finished: Option<FinishedEvents>,
+    /// The value of `finished` when `contents` was read. A later one would count an event as both waiting and finished.
+    reported_finished: Option<FinishedEvents>,
+    last_failure: Option<NimsforestFailure>,
     /// The reason why the events of the fed process do not stay stored until they are finished.
     risk: Option<String>,
     exits: Vec<NimsforestExitReport>,
@@ -91,6 +98,7 @@ impl EventQueueHandle {
     pub fn begin_run(&self, pid: u32) {
         self.0.send_modify(|state| {
             state.fed_pid = Some(pid);
+            state.finished = Some(FinishedEvents { count: 0, since: round_to_seconds(Timestamp::now()) });
             state.open.clear();
         });
     }
@@ -129,6 +137,21 @@ impl EventQueueHandle {
         });
     }
 
+    /// Counts events that NimsForest has finished, and that are no longer stored.
+    pub fn record_finished(&self, count: usize) {
+        self.0.send_modify(|state| {
+            if let Some(finished) = &mut state.finished {
+                finished.count += count as u64;
+            }
+        });
+    }
+
+    /// Makes `message` the last failure.
+    pub fn record_failure(&self, message: String) {
+        let time = round_to_seconds(Timestamp::now());
+        self.0.send_modify(|state| state.last_failure = Some(NimsforestFailure { time, message }));
+    }
+
     /// Returns the failed attempts at `event`, if there were any.
     pub fn failed_attempts(&self, event: EventId) -> Option<FailedAttempts> {
         self.0.borrow().failed_attempts.get(&event).copied()
@@ -136,7 +159,10 @@ impl EventQueueHandle {
 
     /// Records what the stream holds.
     pub fn set_contents(&self, contents: QueueContents) {
-        self.0.send_modify(|state| state.contents = Some(contents));
+        self.0.send_modify(|state| {
+            state.contents = Some(contents);
+            state.reported_finished = state.finished;
+        });
     }
 
     /// Sets the reason why a stop of the fed process can lose events, or ends that warning.
@@ -211,6 +237,7 @@ impl EventQueueHandle {
                 }
             }
             state.fed_pid = None;
+            state.reported_finished = None;
             state.open.clear();
             state.risk = None;
         });
@@ -221,6 +248,7 @@ impl EventQueueHandle {
     pub fn record_exit(&self, exit: NimsforestExitReport) {
         tracing::warn!("{}", exit.describe());
         self.0.send_modify(|state| {
+            state.last_failure = Some(NimsforestFailure { time: exit.time, message: exit.describe() });
             state.exits.push(exit);
             state.exits.drain(..state.exits.len().saturating_sub(MAX_REPORTED_EXITS));
         });
@@ -259,6 +287,8 @@ impl EventQueueHandle {
         NimsforestEventsReport {
             waiting: contents.map(|contents| contents.waiting),
             parked: contents.map(|contents| contents.parked),
+            finished: state.reported_finished.filter(|_| is_active),
+            last_failure: state.last_failure.clone(),
             unfinished: state.open_events().count() as u64,
             exits: state.exits.iter().filter(is_recent).cloned().collect(),
             uses_holding_stream: false,

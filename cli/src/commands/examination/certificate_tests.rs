@@ -4,11 +4,13 @@ use forest_basics::reason::HealthStatus::{Fail, Warn};
 use forest_core::health::HealthCheckName::PeersReachable;
 use forest_core::keys::OperatorKey;
 use forest_core::keys::ca::SuppliedCertificate;
+use forest_core::signed_document::SignedLoadBalancer;
 use forest_core::spec::ForestSpec;
 use jiff::SignedDuration;
 
 use super::tests::state;
 use super::*;
+use crate::record::deployment;
 use crate::share::registry_client::first_document;
 use crate::transport::probe::samples::{
     NOW, acme_report, failed_acme_report, healthy_probe, kill_node, report_mut, set_check,
@@ -107,4 +109,30 @@ fn record_of_a_former_node_is_named_with_the_remedy() {
 
     assert!(next.starts_with("delete the DNS records of a.example.net for 192.0.2.9"), "{next}");
     assert!(problem(&[node]).is_none() && problem(&[former]).is_none());
+}
+
+#[test]
+fn dead_node_in_dns_is_said_to_cost_requests_and_renewals_unless_a_load_balancer_avoids_it() {
+    let keys = "name: grove
+clients: { hostnames: [grove.example.org] }
+ports: { a: { port: 8081, tls_port: 443, from: [any], certificate: auto } }";
+    let spec = ForestSpec::parse(keys).unwrap();
+    let mut document = first_document(&spec.name, String::new(), &OperatorKey::generate().unwrap()).unwrap();
+    document.set_spec(spec);
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    let acme = acme_report(&[]);
+    let expiry = forest_basics::time::rfc3339(acme.certificate.as_ref().unwrap().not_after);
+    report_mut(&mut probes[0]).acme = Some(acme);
+    kill_node(&mut probes, 2);
+    let effect = |document: &ForestDocument| {
+        diagnose(&ForestState { document: Some(document), ..state(&probes) }).problems.remove(0).effect
+    };
+
+    let direct = effect(&document);
+    assert!(direct.contains("about 1 in 3 requests fail") && direct.contains(&expiry), "{direct}");
+
+    document.spec.hetzner.load_balancer = true;
+    let balancer = SignedLoadBalancer { addresses: vec![[192, 0, 2, 1].into()], drained: Vec::new() };
+    deployment::set(&mut document, &balancer);
+    assert!(!effect(&document).contains("DNS"));
 }

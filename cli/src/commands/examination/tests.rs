@@ -549,6 +549,30 @@ fn status_and_doctor_explain_the_most_common_faults_on_a_phone_and_in_a_small_wi
 }
 
 #[test]
+fn status_shows_the_events_of_nimsforest_and_names_its_crash_once() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    let time: Timestamp = NOW.parse().unwrap();
+    let exit = serde_json::json!({"node": "grove-node-1", "time": time, "cause": "signal 9", "repeated": 1});
+    let exit: forest_core::health::NimsforestExitReport = serde_json::from_value(exit).unwrap();
+    let events = serde_json::json!({
+        "waiting": 2, "parked": 1, "unfinished": 0, "uses_holding_stream": false, "exits": [exit],
+        "finished": {"count": 7, "since": time}, "last_failure": {"time": time, "message": exit.describe()},
+    });
+    let crash = serde_json::json!({"exit": {"signal": 9, "time": time}, "age_seconds": 0});
+    report_mut(&mut probes[0]).nimsforest_events = serde_json::from_value(events).unwrap();
+    report_mut(&mut probes[0]).engine.last_crash = serde_json::from_value(crash).unwrap();
+    let state = state(&probes);
+    let diagnosis = diagnose(&state);
+    let report = StatusReport::new(&state, &diagnosis, &probes);
+
+    let text = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes: &probes }
+        .render(Vec::new(), false);
+
+    assert!(text.contains("10 accepted, 7 finished, 2 waiting, 1 parked"), "{text}");
+    assert_eq!(text.matches("signal 9").count(), 1, "{text}");
+}
+
+#[test]
 fn stream_on_a_node_that_only_the_inventory_misses_is_awaited_and_not_to_be_deleted() {
     let probes = [1, 2, 3].map(healthy_probe);
     let health = stream_health(1, vec![stream_problem(Reason::StreamOffline, "LOGS", &[2])]);

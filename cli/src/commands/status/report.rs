@@ -1,5 +1,7 @@
 //! The JSON output of `status`.
 
+use std::net::IpAddr;
+
 use forest_basics::reason::HealthStatus;
 use forest_core::diagnosis::{Diagnosis, ForestState, NodeState, Problem, describe_operation};
 use forest_core::health::HealthReport;
@@ -31,6 +33,9 @@ pub struct StatusReport {
     #[schemars(inner(pattern("^nats://")))]
     pub client_urls: Vec<String>,
     pub https_urls: HttpsUrls,
+    /// The addresses of the forest's load balancer. Omitted if it has none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub load_balancer: Vec<IpAddr>,
     pub nodes: Vec<StatusCommandNodeEntry>,
     /// Leftover servers or directories that belong to no node.
     pub orphans: Vec<OrphanedResource>,
@@ -108,6 +113,7 @@ impl StatusReport {
                 .document
                 .map(|document| HttpsUrls::of(&document.spec, probes))
                 .unwrap_or_default(),
+            load_balancer: state.document.map(ForestDocument::balanced_addresses).unwrap_or_default(),
             nodes: state.nodes.iter().map(entry).collect(),
             orphans: Vec::new(),
             share: ShareAudit::default(),

@@ -3,18 +3,30 @@
 use std::collections::BTreeMap;
 
 use forest_core::health::NimsforestRole;
-use forest_core::nats::jetstream_config::JetStreamSyncPolicy;
+use forest_core::nats::jetstream_config::{JetStreamSection, JetStreamSyncPolicy};
 
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
 
-/// Returns the line for the probed nodes, or `None` if none of them reports its sync policy.
-pub(super) fn summary(probes: &[NodeProbeResult]) -> Option<String> {
+/// Returns the line for the probed nodes, or `None` if none of them reports its sync policy. Unless the output
+/// `is_verbose`, it also leaves out a policy that is at least as safe as the default.
+pub(super) fn summary(probes: &[NodeProbeResult], is_verbose: bool) -> Option<String> {
     let policies = probes.iter().filter_map(|probe| {
         let sync = probe.report()?.jetstream.as_ref()?.sync.as_deref()?;
         Some((probe.target.node.as_str(), sync))
     });
-    describe(policies, probes.iter().any(|probe| probe.role() != NimsforestRole::None))
+    let runs_nimsforest = probes.iter().any(|probe| probe.role() != NimsforestRole::None);
+    let is_default = |policy: &str| match policy.parse() {
+        Ok(JetStreamSyncPolicy::Always) => true,
+        Ok(JetStreamSyncPolicy::Interval(interval)) => {
+            runs_nimsforest && interval <= JetStreamSection::default().embedded_sync_interval()
+        }
+        Err(_) => false,
+    };
+    if !is_verbose && policies.clone().all(|(_, policy)| is_default(policy)) {
+        return None;
+    }
+    describe(policies, runs_nimsforest)
 }
 
 /// Describes the (node, policy) pairs. The nodes are named only if their policies differ.
@@ -32,10 +44,10 @@ fn describe<'a>(policies: impl Iterator<Item = (&'a str, &'a str)>, runs_nimsfor
             .collect(),
     };
 
-    let meaning = if runs_nimsforest {
-        "a power failure can lose what NimsForest has stored since the last sync"
-    } else if nodes_by_policy.keys().all(|policy| policy.parse() == Ok(JetStreamSyncPolicy::Always)) {
+    let meaning = if nodes_by_policy.keys().all(|policy| policy.parse() == Ok(JetStreamSyncPolicy::Always)) {
         "messages in file streams are on disk when they are acknowledged"
+    } else if runs_nimsforest {
+        "a power failure can lose what only NimsForest's own server has stored since its last sync"
     } else {
         "a power failure can lose acknowledged messages"
     };
@@ -58,6 +70,7 @@ mod tests {
             line(&[("a", "always"), ("b", "2m"), ("c", "always")], false).unwrap(),
             "sync: 2m on b; always on a, c (a power failure can lose acknowledged messages)"
         );
-        assert!(line(&[("a", "always")], true).unwrap().contains("what NimsForest has stored"));
+        assert!(line(&[("a", "1s"), ("b", "always")], true).unwrap().contains("NimsForest's own server"));
+        assert!(!line(&[("b", "always")], true).unwrap().contains("can lose"));
     }
 }

@@ -12,16 +12,27 @@ use crate::machines::cost::MonthlyCost;
 
 impl HetznerProvider {
     /// Fetches the Hetzner project's billed resources and their prices. If Storage Boxes cannot be listed, the result
-    /// covers servers only.
+    /// leaves them out.
     pub(super) async fn fetch_cost(&self) -> Result<MonthlyCost, CliError> {
         let api = self.api()?;
         let managed_selector = label_selector(&[MANAGED_BY_LABEL]);
-        let (servers, types, currency) =
-            try_join!(api.servers(&managed_selector), api.server_types(), api.currency())?;
+        let (servers, balancers, types, currency) = try_join!(
+            api.servers(&managed_selector),
+            api.load_balancers(&managed_selector),
+            api.server_types(),
+            api.currency()
+        )?;
         let storage_client = self.storage_client()?;
         let (boxes, box_types) =
             try_join!(storage_client.list_boxes(), storage_client.list_box_types()).unwrap_or_default();
-        Ok(total_cost(&servers, &types, &boxes, &box_types, currency))
+
+        let mut cost = total_cost(&servers, &types, &boxes, &box_types, currency);
+        cost.load_balancers = balancers.len();
+        for balancer in &balancers {
+            let price = monthly_price(&balancer.load_balancer_type.prices, &balancer.location.name);
+            cost.monthly += price.unwrap_or_default();
+        }
+        Ok(cost)
     }
 }
 
@@ -47,10 +58,10 @@ fn total_cost(
     let prices = servers.iter().filter_map(server_price).chain(boxes.iter().filter_map(box_price));
     // `sum` would return -0 for an empty iterator.
     let monthly = prices.fold(0.0, |sum, price| sum + price);
-    MonthlyCost { servers: servers.len(), storage_boxes: boxes.len(), monthly, currency }
+    MonthlyCost { servers: servers.len(), load_balancers: 0, storage_boxes: boxes.len(), monthly, currency }
 }
 
-fn monthly_price(prices: &[HetznerLocationPrice], location: &str) -> Option<f64> {
+pub(super) fn monthly_price(prices: &[HetznerLocationPrice], location: &str) -> Option<f64> {
     prices.iter().find(|price| price.location == location)?.price_monthly.net.parse().ok()
 }
 

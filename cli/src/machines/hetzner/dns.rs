@@ -37,6 +37,8 @@ struct DesiredRecords {
     hostnames: Vec<String>,
     rule: PublicationRule,
     nodes: Vec<DnsCandidate>,
+    /// The addresses of the load balancer. If there are any, there are no `nodes`.
+    balancer: Vec<IpAddr>,
 }
 
 /// Returns the name of `hostname` within `zone`, unless it is outside, an alias, or delegated to other name servers.
@@ -82,7 +84,8 @@ impl DesiredRecords {
         for (name, kind) in names.iter().flat_map(|name| ADDRESS_TYPES.map(|kind| (*name, kind))) {
             let existing = address_sets(sets, name).find(|set| set.kind == kind);
             let listed = listed_addresses(sets, name);
-            let required = required_addresses(self.rule, &self.nodes, &listed);
+            let mut required = required_addresses(self.rule, &self.nodes, &listed);
+            required.extend(&self.balancer);
             let missing = required.iter().filter(|ip| ip.is_ipv4() == (kind == "A") && !listed.contains(ip));
             changes.push(DnsChange::Add(DnsRecordSet {
                 name: name.to_owned(),
@@ -94,7 +97,8 @@ impl DesiredRecords {
             }));
         }
 
-        let allowed = allowed_addresses(&self.nodes);
+        let mut allowed = allowed_addresses(&self.nodes);
+        allowed.extend(&self.balancer);
         for set in sets {
             let is_allowed = |ip| names.contains(&set.name.as_str()) && allowed.contains(&ip);
             let mut stale = DnsRecordSet { ttl: None, ..set.clone() };
@@ -210,9 +214,10 @@ impl HetznerProvider {
         let mut desired = DesiredRecords {
             hostnames: document.spec.clients.hostnames.clone(),
             rule,
+            balancer: document.balanced_addresses(),
             ..DesiredRecords::none(record)
         };
-        if !desired.hostnames.is_empty() {
+        if !desired.hostnames.is_empty() && desired.balancer.is_empty() {
             desired.nodes = self.find_dns_candidates(record, &document, rule, withdrawn).await?;
         }
         desired.apply(self.api()?).await
@@ -234,8 +239,11 @@ impl HetznerProvider {
         hostnames.extend_from_slice(&document.spec.clients.hostnames);
 
         let rule = PublicationRule::Certified;
-        let nodes = self.find_dns_candidates(record, &document, rule, &[]).await?;
-        let desired = DesiredRecords { hostnames, rule, nodes, ..DesiredRecords::none(record) };
+        let balancer = document.balanced_addresses();
+        let mut desired = DesiredRecords { hostnames, rule, balancer, ..DesiredRecords::none(record) };
+        if desired.balancer.is_empty() {
+            desired.nodes = self.find_dns_candidates(record, &document, rule, &[]).await?;
+        }
         desired.apply(self.api()?).await.map(drop)
     }
 
@@ -318,6 +326,7 @@ mod tests {
                 node(&addresses[..3], MemberState::Active),
                 node(&addresses[3..], MemberState::Leaving),
             ],
+            balancer: Vec::new(),
         };
         let sets = [
             set(

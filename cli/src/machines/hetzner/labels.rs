@@ -55,7 +55,7 @@ impl ForestCloudLabels {
         label_selector(&[MANAGED_BY_LABEL, ("forest", self.forest.as_str())])
     }
 
-    /// Returns the Hetzner label selector for the current and future servers that the firewall applies to.
+    /// Returns the Hetzner label selector for the current and future servers behind the firewall and the load balancer.
     pub fn firewall_selector(&self) -> String {
         label_selector(&[("forest", self.forest.as_str()), ("instance", &self.instance_id)])
     }
@@ -67,6 +67,10 @@ impl ForestCloudLabels {
     }
 
     pub fn firewall_name(&self) -> String {
+        format!("morpheus-{}", self.forest)
+    }
+
+    pub fn load_balancer_name(&self) -> String {
         format!("morpheus-{}", self.forest)
     }
 

@@ -30,6 +30,7 @@ pub mod hosts;
 mod instance;
 pub mod inventory;
 pub mod labels;
+mod load_balancer;
 mod node_accounts;
 mod node_keys;
 pub mod offers;

@@ -25,6 +25,7 @@ use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
+use crate::machines::load_balancer::LoadBalancers;
 use crate::machines::ssh_keys::SshKeyStore;
 use crate::machines::{
     FirewallReview, MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines,
@@ -265,15 +266,16 @@ impl Machines for HetznerProvider {
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let name = record.id.as_str();
         progress.set_status(name, "deleting servers, firewall, registry entries and secrets");
-        // The servers cost money, so they are deleted even if the records are not.
+        // The servers cost money, so they are deleted even if the records or the load balancer are not.
         let dns_result = self.delete_dns_records(record).await;
+        let balancer_result = LoadBalancers::delete(self, record).await;
         let destroy = async {
             let api = self.api()?;
             let forest_labels = record.forest_labels();
             let servers = api.servers(&forest_labels.forest_selector()).await?;
             let outcomes = destroy_forest(api, registry, record, SERVER_DELETE_TIMEOUT).await?;
             self.delete_node_accounts(&forest_labels, &servers, |_| true).await?;
-            dns_result.map(|()| outcomes)
+            balancer_result.and(dns_result).map(|()| outcomes)
         };
         let outcomes = destroy.await;
         progress.finish(name, if outcomes.is_ok() { "removed" } else { "forest not fully removed" });
@@ -310,6 +312,10 @@ impl Machines for HetznerProvider {
     }
 
     fn ssh_key_store(&self) -> Option<&dyn SshKeyStore> {
+        Some(self)
+    }
+
+    fn load_balancers(&self) -> Option<&dyn LoadBalancers> {
         Some(self)
     }
 

@@ -2,6 +2,7 @@
 
 mod admission;
 mod certificates;
+mod load_balancer;
 pub(crate) mod model;
 pub(crate) mod repairs;
 mod specs;

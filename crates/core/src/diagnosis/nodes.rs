@@ -6,7 +6,7 @@ use forest_basics::time::round_to_seconds;
 use jiff::SignedDuration;
 
 use super::operations::repair;
-use super::outage::{describe_outage, reflects_outages, unavailable_data};
+use super::outage::{describe_outage, reflects_outages, unavailable_data, with_failing_requests};
 use super::{
     ForestState, MachineState, NodeLiveness, NodeObservation, NodeState, Problem, ProblemSubject, Remedy,
     RemedyAction, Symptom, quorum,
@@ -56,7 +56,8 @@ fn node_problem(state: &ForestState<'_>, node: &NodeState<'_>) -> Problem {
     let effect = if is_down {
         describe_outage(state)
     } else {
-        "the node may not follow changes, or restart its server after a crash".to_owned()
+        let effect = "the node may not follow changes, or restart its server after a crash";
+        with_failing_requests(state, effect.to_owned())
     };
 
     // An agent that has restarted knows only a part of the outage, so the longest time counts.

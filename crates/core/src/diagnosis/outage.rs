@@ -2,8 +2,9 @@
 
 use forest_basics::reason::HealthStatus;
 use forest_basics::sanitize;
+use forest_basics::time::rfc3339;
 
-use super::ForestState;
+use super::{ForestState, NodeObservation, NodeState};
 use crate::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem, format_count};
 
 pub(super) const ALL_STREAMS_AVAILABLE: &str = "all streams available";
@@ -39,10 +40,49 @@ pub(super) fn unavailable_data<'a>(state: &ForestState<'a>) -> impl Iterator<Ite
 
 /// Says what applications notice of the nodes that are down.
 pub(super) fn describe_outage(state: &ForestState<'_>) -> String {
-    let unavailable: Vec<_> = unavailable_data(state).map(StreamProblem::describe).collect();
     if state.nodes.iter().all(|node| state.is_down(node)) {
-        "clients cannot connect".to_owned()
-    } else if !state.has_quorum() {
+        return "clients cannot connect".to_owned();
+    }
+    with_failing_requests(state, describe_streams(state))
+}
+
+/// Precedes `effect` with the share of requests that goes to a node which cannot answer, unless a load balancer avoids
+/// such nodes. It names no host, because the status page is public.
+pub(super) fn with_failing_requests(state: &ForestState<'_>, effect: String) -> String {
+    let Some(document) = state.document else { return effect };
+    let spec = &document.spec;
+    let is_published =
+        !spec.clients.hostnames.is_empty() && (spec.has_external_clients() || !spec.ports.is_empty());
+    if !is_published || !document.balanced_addresses().is_empty() {
+        return effect;
+    }
+
+    // The agent serves the TLS ports, so a server that runs without it does not help there.
+    let fails = |node: &&&NodeState<'_>| {
+        state.is_down(node) || spec.has_tls_ports() && matches!(node.observation, NodeObservation::ServerOnly)
+    };
+    let listed: Vec<_> = state.nodes.iter().filter(|node| !state.is_in_transition(node.name)).collect();
+    let failing = listed.iter().filter(fails).count();
+    if failing == 0 {
+        return effect;
+    }
+
+    let nodes = if failing == 1 { "the node" } else { "the nodes that are down" };
+    let attempts = if spec.ports.is_empty() { "connection attempts" } else { "requests" };
+    let mut text = format!("while DNS lists {nodes}, about {failing} in {} {attempts} fail", listed.len());
+    let certificates = state.reports().filter_map(|report| report.acme.as_ref()?.certificate.as_ref());
+    if let Some(expiry) = certificates.map(|certificate| certificate.not_after).min() {
+        text.push_str(&format!(
+            ", and so can the renewal of the other nodes' certificates, which expire from {}",
+            rfc3339(expiry)
+        ));
+    }
+    format!("{text}; {effect}")
+}
+
+fn describe_streams(state: &ForestState<'_>) -> String {
+    let unavailable: Vec<_> = unavailable_data(state).map(StreamProblem::describe).collect();
+    if !state.has_quorum() {
         "streams that need the missing nodes accept no messages, and none can be created or changed"
             .to_owned()
     } else if !unavailable.is_empty() {

@@ -25,6 +25,11 @@ pub struct HetznerSpec {
     /// Default: the current setting, and for a new forest that of config.yaml.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ipv4: Option<bool>,
+    /// Whether `clients.hostnames` lead to a load balancer, at extra cost, which avoids a dead node within ten seconds. It
+    /// needs `ipv4`, and ports that are open to `any`. Turning it off needs `--prune`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(extend("default" = false))]
+    pub load_balancer: bool,
     /// Name of an existing private network, over which applications can connect. Only new servers are attached to it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub network: Option<String>,

@@ -20,11 +20,12 @@ const DEFAULT_MAX_SERIES: usize = 60_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct NotifySpec {
-    /// A Slack-compatible webhook, or the variable with its URL as `"${NAME}"`. It gets one POST when a problem starts,
-    /// and one when it ends.
+    /// A Slack-compatible webhook or Telegram's `sendMessage` with a `chat_id`, or the variable with its URL as `"${NAME}"`.
+    /// It gets one POST when a problem starts, and one when it ends.
     #[serde(default, skip_serializing_if = "is_default")]
     pub url: Option<String>,
-    /// A URL, or its variable as `"${NAME}"`, that gets a GET every minute while the forest has a quorum.
+    /// A URL, or its variable as `"${NAME}"`, that gets a GET every minute while the forest has a quorum, and
+    /// NimsForest is operational if that is the engine.
     #[serde(default, skip_serializing_if = "is_default")]
     pub heartbeat_url: Option<String>,
 }

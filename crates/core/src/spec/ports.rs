@@ -14,6 +14,9 @@ use super::{ACME_CHALLENGE_PORT, ANY_NETWORK, ForestSpec, PortCertificate, netwo
 /// The range from which Linux picks ports by default, among them NimsForest's client port, which has no password.
 pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32768..=60999;
 
+/// The default port for NATS clients with a login.
+const INGRESS_CLIENT_PORT: u16 = 4224;
+
 /// The variable that holds the address of NimsForest's management API.
 const NIMSFOREST_API_VARIABLE: &str = "NIMSFOREST_API";
 const NIMSFOREST_DEFAULT_API_PORT: u16 = 8080;
@@ -121,6 +124,21 @@ impl ForestSpec {
             ports.push(PortSpec { port: ACME_CHALLENGE_PORT, tls_port: None, certificate: None, from });
         }
         ports
+    }
+
+    /// Returns the ports that a load balancer forwards. It includes those of clients even without users, so that adding
+    /// a user needs no access to the provider.
+    #[must_use]
+    pub fn balanced_ports(&self) -> BTreeSet<u16> {
+        let mut ports = self.client_ports();
+        ports.extend(self.firewall_ports().iter().map(PortSpec::public_port));
+        ports
+    }
+
+    /// Returns the ports on which the ingress servers accept clients, once the forest has a user.
+    #[must_use]
+    pub fn client_ports(&self) -> BTreeSet<u16> {
+        self.clients.listeners().into_values().chain([INGRESS_CLIENT_PORT]).collect()
     }
 
     /// Returns whether the nodes present a certificate to clients outside the forest: to users, or on a TLS port.

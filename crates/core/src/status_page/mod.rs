@@ -6,6 +6,7 @@
 //! Data from nodes is never treated as markup: maud escapes it, and the browser runs only the page's own script. Without
 //! that script, the page shows the state at the time of the request.
 
+mod application;
 mod nodes;
 mod routes;
 pub mod widgets;
@@ -20,7 +21,7 @@ use nodes::NodeRow;
 use widgets::{MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel};
 
 use crate::diagnosis::{Diagnosis, ForestState, Problem};
-use crate::health::HealthReport;
+use crate::health::{ApplicationSummary, HealthReport};
 use crate::output::AgentEventLogEntry;
 
 const STYLE: &str = include_str!("style.css");
@@ -127,6 +128,9 @@ impl StatusPage<'_> {
                     } @else {
                         main {
                             (self.render_headline())
+                            @if let Some(summary) = ApplicationSummary::of(self.state.reports()) {
+                                (application::render_section(summary, self.now))
+                            }
                             (self.render_totals())
                             div .cluster .dense[rows.len() > MAX_SPACIOUS_NODES] {
                                 (nodes::render_section(&rows, self.messages))

@@ -1,21 +1,28 @@
 //! Follows the README's section on the Telegram bot. Only the real NimsForest runs the example's scripts and calls the
 //! services.
 
+mod lab;
+mod load_balancer;
+
 use std::fs;
 use std::net::Ipv4Addr;
 use std::ops::Range;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use forest_tests::chat_services::{API_KEY, BOT_TOKEN, ChatServices, PLAIN_TEXT_WORD, SLOW_WORD};
+use forest_tests::chat_services::{API_KEY, BOT_TOKEN, ChatServices, OWNER_CHAT, PLAIN_TEXT_WORD, SLOW_WORD};
 use forest_tests::client::BlockingJetStreamTestClient;
-use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
+use forest_tests::cloud::cli_host::{run_command, wait_for_output};
+use forest_tests::cloud::{
+    CapturedCommandOutput, CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud,
+};
+use forest_tests::command::RunningCommand;
+use forest_tests::fake_hetzner::HaproxyLoadBalancers;
 use forest_tests::nimsforest::{HumusTaskCounter, MAX_REPEATED_EVENTS, publish_burst};
-use forest_tests::pebble::{PebbleServer, SHORTLIVED_LIFETIME};
-use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::pebble::PebbleServer;
+use forest_tests::wait::{sleep_poll_intervals, wait_for_value, wait_until};
 use forest_tests::{nats, nimsforest, process};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -24,20 +31,24 @@ use super::documentation::{install_programs, read_page};
 use super::programs::test_file;
 use crate::common::cloud::cloud_with_backing;
 
+/// The nodes renew after half of it, so a wait for that ends before its timeout.
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(200);
+
 /// A reader who has the three tokens, a zone and a clone, but neither a configuration nor a Storage Box.
 struct BotFixture {
     services: ChatServices,
     pebble: PebbleServer,
     cli: OperatorMachineFixture,
+    _load_balancers: HaproxyLoadBalancers,
     cloud: SimulatedCloud,
 }
 
 impl BotFixture {
-    fn new() -> Self {
+    fn new(certificate_lifetime: Duration) -> Self {
         let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
         cloud.api.remove_storage_boxes();
         cloud.api.project().add_zone("example.org");
-        let pebble = PebbleServer::start(&cloud, SHORTLIVED_LIFETIME);
+        let pebble = PebbleServer::start(&cloud, certificate_lifetime);
         let services = ChatServices::start(&cloud);
 
         install_programs(&cli.path("bin"), &nats::oldest_supported());
@@ -45,7 +56,7 @@ impl BotFixture {
         symlink(test_file("../examples"), cli.path("examples")).unwrap();
         let roots = fs::read_to_string(&services.front.ca_file).unwrap() + &pebble.issuing_root;
         fs::write(cli.path("roots.pem"), roots).unwrap();
-        Self { services, pebble, cli, cloud }
+        Self { services, pebble, cli, _load_balancers: cloud.run_load_balancers(), cloud }
     }
 
     /// Returns a command that runs `script` on the reader's computer.
@@ -60,22 +71,40 @@ impl BotFixture {
         shell
     }
 
+    /// Runs `script`, which must succeed, and prepares the machines that it creates.
+    #[track_caller]
+    fn run(&self, script: &str) -> CapturedCommandOutput {
+        let mut command = RunningCommand::new(&mut self.shell(script));
+        let mut known_machines = Vec::new();
+        while command.try_wait().is_none() {
+            self.prepare_new_machines(&mut known_machines);
+            sleep_poll_intervals(5);
+        }
+
+        let output = wait_for_output(command);
+        println!("{}{}", output.stdout, output.stderr);
+        output.assert_exit_code(0)
+    }
+
+    /// Lets the machines trust the services and accept the reader's ssh, unless they are the `known` ones.
+    fn prepare_new_machines(&self, known: &mut Vec<u32>) {
+        let mut machines = Vec::new();
+        self.cloud.for_each_machine(|machine| machines.push(machine.pid()));
+        if machines != *known {
+            self.services.install_root(&self.cloud);
+            self.cloud.grant_ssh_access(&self.cli);
+            *known = machines;
+        }
+    }
+
     /// Saves the README's spec with Pebble as its CA, and runs the README's commands.
     fn follow_readme(&self) {
-        let readme = read_page("README.md");
-        let (_, section) = readme.split_once("## A Telegram bot on Hetzner Cloud").unwrap();
-        let block = |language| section.split_once(language).unwrap().1.split_once("```").unwrap().0;
-        let spec = format!("{}{}\n", block("```yaml\n"), self.pebble.spec_section());
+        let spec = format!("{}{}\n", readme_block("yaml"), self.pebble.spec_section());
         fs::write(self.cli.path("nims.yaml"), spec).unwrap();
-        let commands: Vec<_> =
-            block("```console\n").lines().filter_map(|line| line.strip_prefix("$ ")).collect();
-        let script = commands.join("\n").replace("YOUR_KEY", API_KEY).replace("YOUR_TOKEN", BOT_TOKEN);
 
-        let output = run_command(&mut self.shell(&script)).assert_exit_code(0);
+        let output = self.run(&readme_commands().join("\n"));
 
         assert!(output.stdout.contains("Webhook was set"), "{output:?}");
-        self.services.install_root(&self.cloud);
-        self.cloud.grant_ssh_access(&self.cli);
     }
 
     /// Delivers a message to the registered webhook, as Telegram would.
@@ -86,15 +115,19 @@ impl BotFixture {
         run_command(&mut self.shell(&format!("curl --fail --json '{update}' {url}"))).assert_exit_code(0);
     }
 
+    fn local_client(&self) -> BlockingJetStreamTestClient {
+        self.cloud.network().in_namespace(self.cloud.server_hosts()[0].0, || {
+            BlockingJetStreamTestClient::connect(&[(Ipv4Addr::LOCALHOST, 4222).into()])
+        })
+    }
+
+    fn nodes(&self) -> Vec<Value> {
+        let mut status = run_command(&mut self.shell("morpheus status nims --json")).json();
+        serde_json::from_value(status["nodes"].take()).unwrap()
+    }
+
     fn node_with_role(&self, role: &str) -> Value {
-        let status = run_command(&mut self.shell("morpheus status nims --json")).json();
-        status["nodes"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .find(|node| node["health"]["role"] == role)
-            .unwrap()
-            .clone()
+        self.nodes().into_iter().find(|node| node["health"]["role"] == role).unwrap()
     }
 
     /// Waits until each of `chats` has a reply, and returns the number of further replies.
@@ -121,15 +154,66 @@ impl BotFixture {
     }
 }
 
+/// Returns the first block in `language` of the README's section.
+fn readme_block(language: &str) -> String {
+    let readme = read_page("README.md");
+    let (_, section) = readme.split_once("## A Telegram bot on Hetzner Cloud").unwrap();
+    let (_, rest) = section.split_once(&format!("```{language}\n")).unwrap();
+    rest.split_once("```").unwrap().0.to_owned()
+}
+
+/// Returns the commands of that section, with the reader's values.
+fn readme_commands() -> Vec<String> {
+    let block = readme_block("console")
+        .replace("YOUR_KEY", API_KEY)
+        .replace("YOUR_TOKEN", BOT_TOKEN)
+        .replace("YOUR_CHAT", OWNER_CHAT);
+    block.lines().filter_map(|line| line.strip_prefix("$ ")).map(str::to_owned).collect()
+}
+
 #[test]
 #[ignore = "slow: make test-slow"]
 fn readme_leads_to_a_telegram_bot_that_answers_every_chat() {
     if nimsforest::skip_unless_real() {
         return;
     }
-    let bot = BotFixture::new();
+    if let Some(dir) = std::env::var_os("FOREST_LAB") {
+        return lab::hold_open(Path::new(&dir));
+    }
+    let bot = BotFixture::new(CERTIFICATE_LIFETIME);
     bot.follow_readme();
+    every_chat_is_answered_and_counted(&bot);
+    load_balancer::add_shop(&bot);
 
+    // Each step finds and leaves three nodes.
+    let steps: [(&str, fn(&BotFixture)); 6] = [
+        ("kill", kill_loses_no_chat_and_no_payment),
+        ("planned_stops", planned_stops_repeat_no_chat),
+        ("deaths", load_balancer::name_survives_the_death_of_any_node),
+        ("off_and_on", load_balancer::turning_it_off_and_on_refuses_no_webhook),
+        ("deleted", load_balancer::repair_replaces_a_deleted_one),
+        ("changes", load_balancer::planned_changes_refuse_no_webhook),
+    ];
+    let selected = std::env::var("FOREST_STEP").ok();
+    for (name, step) in steps {
+        if selected.as_ref().is_none_or(|names| names.split(',').any(|selected| selected == name)) {
+            println!("step {name}");
+            step(&bot);
+        }
+    }
+
+    if selected.is_none() {
+        let nodes = bot.nodes();
+        bot.run(&format!("morpheus shrink nims {} {}", nodes[1]["node_id"], nodes[2]["node_id"]));
+        kill_loses_no_chat_and_no_payment(&bot);
+    }
+    bot.run("morpheus teardown nims");
+    for kind in ["servers", "firewalls", "load_balancers"] {
+        assert!(bot.cloud.api.project().names(kind).is_empty(), "{kind}");
+    }
+}
+
+fn every_chat_is_answered_and_counted(bot: &BotFixture) {
     // A group's id is negative, and has more than 32 bits.
     let chats: Vec<i64> = (1..10).chain([-1_001_234_567_890]).collect();
     for chat in &chats {
@@ -140,18 +224,14 @@ fn readme_leads_to_a_telegram_bot_that_answers_every_chat() {
     bot.send_chat(11, PLAIN_TEXT_WORD);
     bot.wait_for_replies(&[11]);
 
-    kill_loses_no_chat_and_no_payment(&bot);
-    planned_stops_repeat_no_chat(&bot);
-
-    run_command(&mut bot.shell("morpheus shrink nims nims-node-2 nims-node-3")).assert_exit_code(0);
-    kill_loses_no_chat_and_no_payment(&bot);
+    let status = || run_command(&mut bot.shell("morpheus status nims")).stdout;
+    let counts = "11 accepted, 11 finished, 0 waiting, 0 parked";
+    println!("{}", wait_for_value("`status` counts the chats", status, |text| text.contains(counts)));
 }
 
 fn kill_loses_no_chat_and_no_payment(bot: &BotFixture) {
     let pid = bot.node_with_role("active")["health"]["engine"]["pid"].take();
-    let client = bot.cloud.network().in_namespace(bot.cloud.server_hosts()[0].0, || {
-        BlockingJetStreamTestClient::connect(&[(Ipv4Addr::LOCALHOST, 4222).into()])
-    });
+    let client = bot.local_client();
     let chats = 100..120;
     chats.clone().for_each(|chat| bot.send_chat(chat, SLOW_WORD));
     let payments = publish_burst(&client, 3000);
@@ -164,6 +244,9 @@ fn kill_loses_no_chat_and_no_payment(bot: &BotFixture) {
     wait_for_value("every payment has a task", count_missing, |missing| *missing == Some(0));
     println!("kill -9: {} payments and {repeated_chats} chats were repeated", tasks.duplicates(&payments));
     assert!(tasks.duplicates(&payments) <= MAX_REPEATED_EVENTS && repeated_chats <= 1);
+
+    let status = bot.run("morpheus status nims --wait").stdout;
+    assert_eq!(status.matches("signal 9").count(), 1, "{status}");
 }
 
 fn planned_stops_repeat_no_chat(bot: &BotFixture) {

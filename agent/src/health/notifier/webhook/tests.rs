@@ -1,6 +1,7 @@
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 
+use axum::extract::RawQuery;
 use axum::routing::post;
 use axum::{Json, Router};
 use forest_basics::testing::{assert_json_includes, parse_losslessly, read_sample};
@@ -48,6 +49,28 @@ impl Receiver {
         Self { url, accepted }
     }
 
+    /// Starts a receiver with the rules of Telegram, which knows only the chat 7. Its URL names `chat`.
+    fn start_telegram(chat: u8) -> Self {
+        let accepted = Arc::<Mutex<Vec<Value>>>::default();
+        let messages = Arc::clone(&accepted);
+        let receive = async move |RawQuery(query): RawQuery, Json(message): Json<Value>| {
+            let refuse = |cause| (StatusCode::BAD_REQUEST, Json(json!({"ok": false, "description": cause})));
+            if query.as_deref() != Some("chat_id=7") {
+                return refuse("Bad Request: chat not found");
+            }
+            if message["text"].as_str().unwrap().encode_utf16().count() > 4096 {
+                return refuse("Bad Request: message is too long");
+            }
+            messages.lock().unwrap().push(message);
+            (StatusCode::OK, Json(json!({"ok": true})))
+        };
+
+        let listener = crate::health::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let url = format!("http://{}/bot1:canary/sendMessage?chat_id={chat}", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, Router::new().fallback(receive)).into_future());
+        Self { url: url.into(), accepted }
+    }
+
     /// Makes five attempts to send what is due in `ledger`, and returns the `key` of each accepted message.
     async fn receive(&self, ledger: &mut NotificationLedger, key: &str) -> Vec<String> {
         for _ in 0..5 {
@@ -80,7 +103,8 @@ fn ledger_with(problems: &[(&str, &str)]) -> NotificationLedger {
 #[test]
 fn problem_in_the_sample_ledger_is_sent_with_the_values_of_the_sample_notification() {
     let ledger: NotificationLedger = parse_losslessly(&read_sample("0.1/node/notifications.json"));
-    let body = problem_body(&"grove".parse().unwrap(), "sample", &ledger.problems["sample"]);
+    let body =
+        problem_body(ChatService::Slack, &"grove".parse().unwrap(), "sample", &ledger.problems["sample"]);
 
     let mut sample: Value = read_sample("0.1/wire/notification.json").parse().unwrap();
     // The wording is not part of the format.
@@ -142,4 +166,28 @@ async fn message_outlasts_a_revoked_url_and_an_outage() {
 
         assert!(texts.concat().contains("details"), "{status}: {texts:?}");
     }
+}
+
+#[tokio::test]
+async fn telegram_gets_plain_text_within_its_limit() {
+    let mut ledger = ledger_with(&[("long", &"JOBS > a & b ".repeat(1000))]);
+
+    let text = Receiver::start_telegram(7).receive(&mut ledger, "text").await.remove(0);
+
+    assert!(
+        text.contains(": JOBS > a & b ") && text.contains("\nNext: JOBS > a") && text.len() > 4000,
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn unknown_telegram_chat_is_named_and_loses_no_message() {
+    let mut ledger = ledger_with(&[("a", "details")]);
+    let wrong = Receiver::start_telegram(8);
+
+    let result = send_next(&wrong.url, &"grove".parse().unwrap(), &mut ledger, |_, _| false).await;
+
+    let message = result.unwrap().unwrap_err().message;
+    assert!(message.contains("chat not found") && !message.contains("canary"), "{message}");
+    assert!(Receiver::start_telegram(7).receive(&mut ledger, "text").await.concat().contains("details"));
 }

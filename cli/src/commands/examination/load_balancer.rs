@@ -1,0 +1,73 @@
+//! The checks of `doctor` for a forest with a load balancer.
+
+use std::net::IpAddr;
+
+use forest_basics::reason::Reason;
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
+use forest_core::signed_document::ForestDocument;
+
+use super::{Examination, resolve};
+
+impl Examination<'_> {
+    /// Adds a problem if the load balancer differs from the spec, or if a host name bypasses it. Returns a note if it
+    /// could not be checked.
+    pub(in crate::commands) async fn review_load_balancer(&mut self) -> Option<String> {
+        let document = self.document().filter(|document| document.spec.hetzner.load_balancer)?;
+        if self.is_command_running || self.halt().is_some() {
+            return None;
+        }
+        let balancers = self.forest.provider.machines.load_balancers()?;
+        let review = match balancers.review(&self.forest.record, document, None).await {
+            Ok(review) => review,
+            Err(error) => return Some(format!("the load balancer was not checked: {error}")),
+        };
+
+        let message = if review.addresses.is_empty() {
+            "the load balancer does not exist".to_owned()
+        } else if !review.changes.is_empty() {
+            format!(
+                "the load balancer differs from the spec; after a repair, it {}",
+                review.changes.join(", and ")
+            )
+        } else if review.addresses != document.balanced_addresses() {
+            "the load balancer has not been put into service".to_owned()
+        } else {
+            let bypasses = find_bypasses(document).await;
+            self.other_problems.extend(bypasses);
+            return None;
+        };
+
+        let repair = Remedy::run(document.forest.as_str(), RemedyAction::Repair { accept_data_loss: false });
+        let effect = "requests to the host names can fail";
+        let problem = Problem::new(ProblemSubject::Forest, Reason::LoadBalancer, &message, effect, repair);
+        self.other_problems.push(problem);
+        None
+    }
+}
+
+/// Returns a problem for each DNS name that leads elsewhere than to the load balancer.
+async fn find_bypasses(document: &ForestDocument) -> Vec<Problem> {
+    let balancer = document.balanced_addresses();
+    let list =
+        |addresses: &[IpAddr]| addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(" and ");
+
+    let mut problems = Vec::new();
+    for hostname in document.spec.clients.hostnames.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
+        let mut others = resolve(hostname).await;
+        others.retain(|address| !balancer.contains(address));
+        if others.is_empty() {
+            continue;
+        }
+
+        let advice =
+            format!("point {hostname} only at {}, and wait for the TTL of its records", list(&balancer));
+        problems.push(Problem::new(
+            ProblemSubject::Forest,
+            Reason::DnsRecords,
+            &format!("{hostname} leads to {}, which is not the load balancer", list(&others)),
+            "senders that pick such an address fail while its machine is down",
+            Remedy::manual(document.forest.as_str(), &advice),
+        ));
+    }
+    problems
+}

@@ -165,6 +165,11 @@ pub(super) async fn recreate_if_lost(
 
     let notes = recreation_notes(&document, &change.target.document, backup);
     change.target.summary.notes.extend(notes);
+    if forest.spec.is_some() {
+        let note = "settings such as `backup` and `notify` come from the backup; to take them from your file, run \
+                    `morpheus apply -f FILE` afterwards";
+        change.target.summary.notes.push(note.to_owned());
+    }
     let precondition = format!(
         "the original {} must be gone, and its machines must not return, because both forests would write to the same \
          backups and send the same heartbeat; to rehearse a recovery, restore into a forest with another name",

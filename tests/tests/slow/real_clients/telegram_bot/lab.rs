@@ -56,8 +56,8 @@ fn write_shell(bot: &BotFixture, path: &Path) {
     words.extend(["ip", "netns", "exec", &namespace, "sh", "-c", &script, "sh"].map(str::to_owned));
 
     let command = words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ");
-    write_script(
-        path,
-        &format!("#!/bin/sh\ncd {} && exec env -i {command} \"$@\"\n", bot.cli.home.path().display()),
-    );
+    // If the test has a mount namespace of its own, the names of the network namespaces exist only there.
+    let enter =
+        format!("nsenter --target {} --mount --wd={}", std::process::id(), bot.cli.home.path().display());
+    write_script(path, &format!("#!/bin/sh\nexec {enter} env -i {command} \"$@\"\n"));
 }

@@ -186,7 +186,8 @@ fn readme_leads_to_a_telegram_bot_that_answers_every_chat() {
     load_balancer::add_shop(&bot);
 
     // Each step finds and leaves three nodes.
-    let steps: [(&str, fn(&BotFixture)); 6] = [
+    type Step = fn(&BotFixture);
+    let steps: [(&str, Step); 6] = [
         ("kill", kill_loses_no_chat_and_no_payment),
         ("planned_stops", planned_stops_repeat_no_chat),
         ("deaths", load_balancer::name_survives_the_death_of_any_node),

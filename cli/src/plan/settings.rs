@@ -113,7 +113,11 @@ impl Planner<'_> {
         // A founder starts no server before it enforces the limit.
         let changes_local_users = !self.observed.members().is_empty()
             && before.clients.local_user_limit() != after.clients.local_user_limit();
-        if changes_local_users && after.clients.local_user_limit().is_some() {
+        let excludes_a_user = match (before.clients.local_user_limit(), after.clients.local_user_limit()) {
+            (Some(old), Some(new)) => old.iter().any(|user| !new.contains(user)),
+            (old, new) => old.is_none() && new.is_some(),
+        };
+        if changes_local_users && excludes_a_user {
             self.warn("on the nodes, Unix users outside clients.local_users lose their access and their open connections");
         }
 

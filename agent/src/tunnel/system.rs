@@ -54,7 +54,7 @@ impl TunnelSystem {
             Err(FirewallToolError::Failed { stderr, .. }) if stderr.ends_with("No such device") => Ok(None),
             Err(FirewallToolError::Failed { stderr, .. }) if stderr.ends_with("Protocol not supported") => {
                 Err(unavailable("the kernel has no module wireguard").with_remedy(
-                    "boot a kernel that has it, or set engine.encrypt_routes to false if the network between the machines \
+                    "install that module, or set engine.encrypt_routes to false if the network between the machines \
                      is encrypted already",
                 ))
             }

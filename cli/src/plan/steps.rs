@@ -65,6 +65,8 @@ impl Plan {
         });
         let changes_settings = has(&|operation| matches!(operation, Operation::ApplySettings(_)));
         let is_repair = self.operations.contains(&Operation::AwaitRecovery);
+        // The nodes do not leave the tunnel at the same instant, so their routes pause.
+        let removes_tunnel = current.requires_tunnel && !self.document.requires_tunnel;
         // Only a node's warning shows that a stop has interrupted NimsForest's work.
         let may_interrupt_nimsforest = self.document.spec.engine.kind == Some(EngineKind::Nimsforest)
             && (starts_nimsforest || has(&|operation| matches!(operation, Operation::Roll(_))));
@@ -81,8 +83,8 @@ impl Plan {
             // A stopped forest cannot be read, and a restore replaces streams on purpose.
             (!stops && !restores, ExecutionStep::CompareStreams),
             (moves_leaders, ExecutionStep::EvenOutLeaders { keep_consumer_leaders: !has(&adds_nodes) }),
-            (moves_leaders || changes_nodes || is_repair, ExecutionStep::Settle),
-            (is_repair || may_interrupt_nimsforest, ExecutionStep::PrintRemainingWarnings),
+            (moves_leaders || changes_nodes || is_repair || removes_tunnel, ExecutionStep::Settle),
+            (is_repair || may_interrupt_nimsforest || removes_tunnel, ExecutionStep::PrintRemainingWarnings),
             (changes_nodes || changes_settings || restores, ExecutionStep::RefreshClientContexts),
         ];
 

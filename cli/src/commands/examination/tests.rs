@@ -60,9 +60,15 @@ fn node_without_a_handshake_or_without_the_module_is_one_problem() {
                 Some(TunnelReport { state: TunnelState::Active, port: 6222, connected: Vec::new(), error });
         }
 
+        // A running server of such a node is also reported as one that could not start again.
+        if reason == Reason::TunnelUnavailable {
+            set_check(&mut probes[1], EngineProcess, Warn, reason);
+        }
+
         let problems = findings(&probes);
 
         assert!(matches!(&problems[..], [only] if only.has_reason(reason)), "{problems:#?}");
+        assert!(problems[0].status == Fail && problems[0].effect.contains("are down"), "{problems:#?}");
     }
 }
 

@@ -1,13 +1,14 @@
 //! Finds out why the tunnel for NimsForest's routes does not work, or is not in use yet.
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 
 use super::problem::add_names;
 use super::{ForestState, Problem, ProblemSubject, Remedy, RemedyAction};
-use crate::health::{AdmissionPolicy, HealthReport, TunnelReport, TunnelState};
+use crate::health::{AdmissionPolicy, HealthCheckName, HealthReport, TunnelReport, TunnelState};
 
-const BROKEN_EFFECT: &str = "the routes that need the tunnel are down";
+const BROKEN_EFFECT: &str =
+    "the routes of these nodes are down, so messages do not pass between them and their peers";
 const UNUSED_EFFECT: &str = "messages cross the network between the nodes in plain text";
 
 /// A node that has peers, and should reach them through the tunnel.
@@ -59,7 +60,11 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let mut problems: Vec<_> = ends.iter().filter_map(|end| setup_problem(state, *end, effect)).collect();
     problems.extend(handshake_problem(state, &ends, effect));
 
-    if is_preparing && problems.is_empty() {
+    if !is_preparing {
+        for problem in &mut problems {
+            problem.status = HealthStatus::Fail;
+        }
+    } else if problems.is_empty() {
         let reason = Reason::RoutesUnencrypted;
         let remedy = if ends.len() == state.reports().count() {
             state.run(RemedyAction::Repair { accept_data_loss: false })
@@ -75,7 +80,8 @@ pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
 fn setup_problem(state: &ForestState<'_>, end: TunnelEnd<'_>, effect: &str) -> Option<Problem> {
     let error = end.tunnel.error.as_ref()?;
     // A node that starts no server for this reason reports that in a check.
-    if end.report.checks.iter().into_iter().any(|(_, check)| check.reason.as_ref() == Some(&error.reason)) {
+    let engine = &end.report.checks[HealthCheckName::EngineProcess];
+    if engine.status == HealthStatus::Fail && engine.reason.as_ref() == Some(&error.reason) {
         return None;
     }
 

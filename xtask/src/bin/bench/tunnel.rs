@@ -9,7 +9,7 @@ use std::time::Instant;
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::{round_count, wait_until};
-use forest_tests::{nats, nimsforest};
+use forest_tests::{http, nats, nimsforest};
 use serde_json::{Value, json};
 
 use crate::build::builds_to_compare;
@@ -40,7 +40,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         nats::oldest_supported().display()
     ))?;
 
-    for _ in 0..round_count(RUNS, RUNS) {
+    for round in 0..round_count(RUNS, RUNS) {
         for is_encrypted in [true, false] {
             let spec =
                 format!("name: grove\nengine: {{ kind: nimsforest, encrypt_routes: {is_encrypted} }}\n");
@@ -54,8 +54,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
             let connect = || BlockingJetStreamTestClient::connect(&[(Ipv4Addr::LOCALHOST, 4222).into()]);
             let client = machines.network.in_namespace(MACHINES[0] + 1, connect);
             let tasks = measure_task_rate(&client)?;
-            let copy = measure_copy_rate(&client)?;
             let label = if is_encrypted { "tunnel" } else { "plain" };
+            let copy = measure_copy_rate(&machines, &client, &format!("{label}-{round}"))?;
             println!("  {label:<6}: {tasks:.0} tasks a second; a replica is copied at {copy:.1} MiB/s");
         }
     }
@@ -72,26 +72,42 @@ fn supply_new_devices(machines: &SimulatedSshMachines) {
     }
 }
 
-/// Returns the mebibytes a second at which a stream gets its second replica.
-fn measure_copy_rate(client: &BlockingJetStreamTestClient) -> anyhow::Result<f64> {
-    let config = |replicas: u8| json!({"name": "COPY", "subjects": ["copy"], "num_replicas": replicas});
-    client.request("STREAM.CREATE.COPY", &config(1));
+/// Returns the mebibytes a second at which the new stream `name` gets its second replica.
+fn measure_copy_rate(
+    machines: &SimulatedSshMachines,
+    client: &BlockingJetStreamTestClient,
+    name: &str,
+) -> anyhow::Result<f64> {
+    let count = (usize::try_from(STREAM_MEBIBYTES)? << 20) / MESSAGE_BYTES;
+    let config = |replicas: u8| json!({"name": name, "num_replicas": replicas});
+    client.request(&format!("STREAM.CREATE.{name}"), &config(1));
     client.run(async |jetstream| {
-        for _ in 0..(usize::try_from(STREAM_MEBIBYTES)? << 20) / MESSAGE_BYTES {
+        for _ in 0..count {
             let payload: Vec<u8> = rand::random_iter().take(MESSAGE_BYTES).collect();
-            jetstream.publish("copy", payload.into()).await?.await?;
+            jetstream.publish(name.to_owned(), payload.into()).await?.await?;
         }
         anyhow::Ok(())
     })?;
 
+    // The leader can report a new replica as current before it has the messages.
     let started_at = Instant::now();
-    client.request("STREAM.UPDATE.COPY", &config(2));
-    wait_until("the new replica is current", || {
-        let replica = client.request("STREAM.INFO.COPY", &Value::Null)["cluster"]["replicas"][0].take();
-        (replica["current"] == true && replica["lag"].is_null()).then_some(())
+    client.request(&format!("STREAM.UPDATE.{name}"), &config(2));
+    wait_until("two nodes have all messages", || {
+        let complete =
+            MACHINES.into_iter().filter(|n| count_messages(machines, *n, name) == Some(json!(count)));
+        (complete.count() == 2).then_some(())
     });
-    let rate = f64::from(STREAM_MEBIBYTES) / started_at.elapsed().as_secs_f64();
+    Ok(f64::from(STREAM_MEBIBYTES) / started_at.elapsed().as_secs_f64())
+}
 
-    client.request("STREAM.DELETE.COPY", &Value::Null);
-    Ok(rate)
+/// Returns the number of messages in the replica of the stream `name` on machine `n`.
+fn count_messages(machines: &SimulatedSshMachines, n: usize, name: &str) -> Option<Value> {
+    let get = || http::get((Ipv4Addr::LOCALHOST, 8222).into(), "/jsz?streams=true");
+    let jsz: Value = serde_json::from_str(&machines.network.in_namespace(n + 1, get).ok()?.body).ok()?;
+    let mut streams = jsz["account_details"]
+        .as_array()?
+        .iter()
+        .filter_map(|account| account["stream_detail"].as_array())
+        .flatten();
+    streams.find(|stream| stream["name"] == name).map(|stream| stream["state"]["messages"].clone())
 }

@@ -179,6 +179,14 @@ impl ApacheServer {
         fs::read_to_string(self.dir.path().join("error.log")).unwrap_or_default()
     }
 
+    /// Returns the method and the path of each request that the main account has completed.
+    #[must_use]
+    pub fn operator_requests(&self) -> Vec<String> {
+        let log = fs::read_to_string(self.dir.path().join("access.log")).unwrap_or_default();
+        let prefix = format!("{USER} ");
+        log.lines().filter_map(|line| line.strip_prefix(&prefix)).map(str::to_owned).collect()
+    }
+
     /// Returns the WebDAV location of `path`, which is relative to the served directory.
     ///
     /// # Panics
@@ -309,6 +317,7 @@ impl ApacheServer {
         }
         text + &format!(
             "ServerName localhost\nListen {address}\nPidFile pid\nErrorLog error.log\nMutex file:{dir}\n\
+             CustomLog access.log \"%u %m %U\"\n\
              StartServers 1\nServerLimit 1\nThreadsPerChild 40\nMaxRequestWorkers 40\n\
              KeepAliveTimeout 60\nMaxKeepAliveRequests 0\n\
              DocumentRoot {dir}/root\nDavLockDB {dir}/locks\n{extra_directives}\

@@ -280,13 +280,19 @@ impl SimulatedHostsBridgeNetwork {
         run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "nomaster"]).map(drop)
     }
 
-    /// Starts delaying the link of host `n` by `delay` in each direction, with a socket in `dir`. The link is down
-    /// until the returned command is ready, and after it is dropped. It needs vde-switch and vde-wirefilter, because
-    /// not every kernel has netem.
+    /// Starts delaying the link of host `n` by `delay` and limiting it to `bytes_per_second` in each direction, with a
+    /// socket in `dir`. The link is down until the returned command is ready, and after it is dropped. It needs
+    /// vde-switch and vde-wirefilter, because not every kernel has netem.
     ///
     /// # Errors
     /// Fails if an `ip` command fails.
-    pub fn delay_link(&self, n: usize, delay: Duration, dir: &Path) -> anyhow::Result<RunningCommand> {
+    pub fn delay_link(
+        &self,
+        n: usize,
+        delay: Duration,
+        bytes_per_second: u32,
+        dir: &Path,
+    ) -> anyhow::Result<RunningCommand> {
         // A neighbor lookup would add a round trip.
         self.silence(n)?;
         let script = format!(
@@ -294,7 +300,7 @@ impl SimulatedHostsBridgeNetwork {
 ip tuntap add near mode tap; ip link set near master delayed up
 ip tuntap add far mode tap; ip link set far master br0 up
 vde_switch --daemon --hub --tap near --sock {hub}
-sleep infinity | wirefilter -v {hub}:tap://far -d {milliseconds}",
+sleep infinity | wirefilter -v {hub}:tap://far -d {milliseconds} -b {bytes_per_second}",
             hub = dir.join("hub").display(),
             milliseconds = delay.as_millis()
         );

@@ -305,7 +305,11 @@ printf 'Defaults !fqdn, use_pty\\nops ALL=(ALL) NOPASSWD: ALL\\n' >/etc/sudoers;
 }
 
 /// Generates an ssh key at `path` and returns the public key.
-fn generate_key(path: &std::path::Path) -> String {
+///
+/// # Panics
+/// Panics if ssh-keygen fails.
+#[must_use]
+pub fn generate_key(path: &std::path::Path) -> String {
     let mut command = Command::new("ssh-keygen");
     let result = command.args(["-q", "-t", "ed25519", "-N", "", "-C", "", "-f"]).arg(path).status();
     assert!(result.is_ok_and(|status| status.success()), "failed to run ssh-keygen: install openssh-client");

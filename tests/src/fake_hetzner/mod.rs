@@ -143,6 +143,12 @@ impl FakeHetzner {
         Self { shared, address, runtime: Some(runtime) }
     }
 
+    /// Returns the address on which the fake Hetzner API listens.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
     /// Returns the fake Hetzner API's base URL, the value for `HCLOUD_ENDPOINT`.
     #[must_use]
     pub fn endpoint(&self) -> String {

@@ -9,6 +9,7 @@ mod failover;
 mod lifecycle;
 mod maintenance;
 mod many_streams;
+mod phone;
 mod queue;
 mod recovery;
 mod register;
@@ -57,6 +58,8 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("backup-buckets", backup::run_buckets),
         ("backup-many", backup::run_many),
         ("ssh-latency", ssh_latency::run),
+        ("phone/commands", phone::run_commands),
+        ("phone/plant", phone::run_plant),
         ("recovery", recovery::run),
         ("failover", failover::run),
         ("switchover", switchover::run),
@@ -77,6 +80,12 @@ fn run(names: &[String]) -> anyhow::Result<()> {
 /// Returns whether `name` is that of `benchmark`, or of its group, which is the part before a slash.
 fn selects(name: &str, benchmark: &str) -> bool {
     name == benchmark || benchmark.split_once('/').is_some_and(|(group, _)| name == group)
+}
+
+pub(crate) fn median<T: Ord>(values: impl Iterator<Item = T>) -> T {
+    let mut values: Vec<T> = values.collect();
+    values.sort();
+    values.swap_remove(values.len() / 2)
 }
 
 pub(crate) fn print_latency_row(label: &str, times: &mut [Duration]) {

@@ -16,6 +16,7 @@ use crate::build::builds_to_compare;
 use crate::{PAIRS, print_latency_row};
 
 const ROUND_TRIP: Duration = Duration::from_millis(100);
+const BYTES_PER_SECOND: u32 = 1_000_000_000 / 8;
 const OPERATOR_HOST: usize = 1;
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -36,7 +37,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     wait_until("the forest is healthy", || time(&machines, &morpheus, "status grove").ok());
 
     let network = &machines.network;
-    let _delay = network.delay_link(OPERATOR_HOST, ROUND_TRIP / 2, machines.home.path())?;
+    let _delay = network.delay_link(OPERATOR_HOST, ROUND_TRIP / 2, BYTES_PER_SECOND, machines.home.path())?;
     // A closed port refuses a connection after one round trip.
     let measure_round_trip = || {
         let started_at = Instant::now();

@@ -18,6 +18,7 @@ use forest_tests::{nats, nimsforest};
 use serde_json::Value;
 
 use crate::build::{BenchmarkedBinaries, builds_to_compare};
+use crate::median;
 
 const RUNS: u64 = 5;
 const WEBHOOKS_PER_SECOND: u32 = 15;
@@ -56,12 +57,6 @@ impl SwitchoverImpact {
             self.refused_count
         );
     }
-}
-
-fn median<T: Ord>(values: impl Iterator<Item = T>) -> T {
-    let mut values: Vec<T> = values.collect();
-    values.sort();
-    values.swap_remove(values.len() / 2)
 }
 
 pub(crate) fn run() -> anyhow::Result<()> {

@@ -43,6 +43,7 @@ use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
 use crate::plan::{self, Plan, Target, limits};
+use crate::record::ForestRecord;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
@@ -141,15 +142,21 @@ impl<'a> Change<'a> {
         cx: &'a CliCommandContext<'a>,
         options: ExecutionOptions,
     ) -> Result<Self, CliError> {
-        let mut registry = provider.registry_client().read(id)?;
-        let mut forest = LocatedForest::locate_live(provider, id).await?;
-        let located_by = provider.registry_client().read_signed(id).ok();
+        let share = provider.registry_client();
+        let locate = async |registry: &Registry| {
+            let record = ForestRecord::require_live(share, registry, id)?;
+            Ok::<_, CliError>(LocatedForest::locate(provider, registry, record).await)
+        };
+
+        let mut registry = share.read(id)?;
+        let mut forest = locate(&registry).await?;
+        let located_by = share.read_signed(id).ok();
         let mut observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
 
         // The nodes had a newer document than the share, and it may name other members.
         if located_by.as_ref() != Some(&observed.document) {
-            registry = provider.registry_client().read(id)?;
-            forest = LocatedForest::locate_live(provider, id).await?;
+            registry = share.read(id)?;
+            forest = locate(&registry).await?;
             observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
         }
 

@@ -69,10 +69,13 @@ impl<'a> Examination<'a> {
     /// # Errors
     /// Fails if the share is not accessible.
     pub(super) async fn read(opened: &'a OpenedForest) -> Result<Self, CliError> {
-        let AuditedForest { forest, registry, probes, reading, audit } = AuditedForest::read(opened).await?;
+        let AuditedForest { forest, registry, cluster, probes, reading, audit } =
+            AuditedForest::read(opened).await?;
         let provider = forest.provider;
         let observed = reading
-            .and_then(|reading| ObservedForest::from_probes(&forest, &registry, reading, &probes))
+            .and_then(|reading| {
+                ObservedForest::from_probes(&forest, &registry, cluster.as_ref(), reading, &probes)
+            })
             .ok();
         let is_command_running = observed.as_ref().is_some_and(|observed| {
             is_command_running(provider.registry_client(), &observed.document, &provider.env)

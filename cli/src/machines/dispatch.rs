@@ -211,9 +211,7 @@ pub(crate) async fn open_forest(
                 Some(MachineProviderKind::Ssh) => SshProvider::open(registry_client, cx)?.into(),
                 Some(MachineProviderKind::Hetzner) => {
                     let mut cloud = HetznerProvider::open(cx.config_path, cx.env)?;
-                    if let Some(error) = registry_client.outage() {
-                        cloud.registry_client = cloud.registry_client.offline(error);
-                    }
+                    cloud.registry_client.continue_from(&registry_client);
                     cloud.into()
                 }
                 Some(MachineProviderKind::Local) | None => {

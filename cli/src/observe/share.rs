@@ -5,14 +5,15 @@
 //! removes a node or data.
 
 use forest_basics::id::{ForestId, NodeId};
-use forest_basics::reason::Reason;
-use forest_core::cluster_record::ClusterRecordProblem;
+use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::cluster_record::{ClusterRecordProblem, VerifiedClusterRecord};
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
 use forest_core::registry::Registry;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
 use forest_shared_file::{SystemClock, overdue_lease_holder};
 use schemars::JsonSchema;
 use serde::Serialize;
+use tokio::task::spawn_blocking;
 
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
@@ -45,6 +46,7 @@ pub struct ShareAudit {
 pub(crate) struct AuditedForest<'a> {
     pub(crate) forest: LocatedForest<'a>,
     pub(crate) registry: Registry,
+    pub(crate) cluster: Option<VerifiedClusterRecord>,
     pub(crate) probes: Vec<NodeProbeResult>,
     pub(crate) reading: Result<DocumentReading, CliError>,
     pub(crate) audit: ShareAudit,
@@ -60,40 +62,94 @@ impl<'a> AuditedForest<'a> {
         let share = provider.registry_client();
         let id = &opened.record.id;
 
+        let early_read = {
+            let share = share.clone();
+            let id = id.clone();
+            let env = provider.env.clone();
+            // Only a WebDAV server, which has a recent registry, is slow enough to be worth a thread.
+            share
+                .recent_registry()
+                .map(|file| spawn_blocking(move || ShareFiles::read(&share, file, &id, &env)))
+        };
         let mut forest = opened.locate().await;
         let mut probes = provider.http().probe_for_display(&forest.nodes.targets).await;
         let own_copy = || share.read_sealed_copy(id).map(|copy| copy.summary());
         let located_by = own_copy();
         let mut reading = read_document(&forest, &probes).await;
 
-        // A node may also have restored the document on the share since the forest was opened.
-        let registry = share.read(id)?;
+        // Files that are older than the probes can only confirm a healthy forest, because anything else may be a change
+        // in progress. A node may also have restored the document on the share since the forest was opened.
+        let mut early_files = None;
+        if let Some(task) = early_read {
+            early_files =
+                task.await.ok().filter(|_| own_copy() == located_by && is_at_rest(&forest, &probes));
+        }
+        let mut files = match early_files {
+            Some(files) if files.lists_all_members(share, &forest.record) => files,
+            _ => ShareFiles::read(share, share.read_unverified()?, id, &provider.env),
+        };
+
+        let registry = share.view_of(files.registry.clone(), id);
         if let Some(record) = ForestRecord::read(share, &registry, id)?
             && (own_copy() != located_by || record != forest.record)
         {
             forest = LocatedForest::locate(provider, &registry, record).await;
             probes = provider.http().probe_for_display(&forest.nodes.targets).await;
             reading = read_document(&forest, &probes).await;
+            files = ShareFiles::read(share, share.read_unverified()?, id, &provider.env);
         }
 
         if reports(&probes).next().is_none() {
             forest.require_known_signer()?;
         }
-        let audit = ShareAudit::read(&forest, &registry, &probes, reading.as_ref())?;
-        Ok(Self { forest, registry, probes, reading, audit })
+        let audit = ShareAudit::read(&forest, &registry, &files, &probes, reading.as_ref())?;
+        Ok(Self { forest, registry, cluster: files.cluster, probes, reading, audit })
     }
+}
+
+/// The content of the share that a report needs, apart from the signed document.
+struct ShareFiles {
+    /// The registry as any client of the share may have written it.
+    registry: Registry,
+    cluster: Option<VerifiedClusterRecord>,
+    lock_notes: Vec<String>,
+}
+
+impl ShareFiles {
+    fn read(share: &RegistryClient, registry: Registry, id: &ForestId, env: &EnvironmentVariables) -> Self {
+        Self {
+            registry,
+            cluster: share.read_cluster_record(id).ok(),
+            lock_notes: describe_locks(share, id, env),
+        }
+    }
+
+    fn lists_all_members(&self, share: &RegistryClient, record: &ForestRecord) -> bool {
+        let registry = share.view_of(self.registry.clone(), &record.id);
+        let is_listed = |node: &NodeId| {
+            registry.entry(&record.id, node).is_some() && registry.tombstone(&record.id, node).is_none()
+        };
+        record.members.iter().all(is_listed)
+    }
+}
+
+/// Returns whether all members have responded, and none has anything to report.
+fn is_at_rest(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) -> bool {
+    reports(probes).filter(|report| report.status == HealthStatus::Pass).count()
+        == forest.record.members.len()
 }
 
 impl ShareAudit {
     fn read(
         forest: &LocatedForest<'_>,
         registry: &Registry,
+        files: &ShareFiles,
         probes: &[NodeProbeResult],
         reading: Result<&DocumentReading, &CliError>,
     ) -> Result<Self, CliError> {
         let share = forest.provider.registry_client();
         let id = &forest.record.id;
-        let mut audit = Self { notes: describe_locks(forest), ..Self::default() };
+        let mut audit = Self { notes: files.lock_notes.clone(), ..Self::default() };
         let (document, reading) = match (forest.record.document(share), reading.map_err(Clone::clone)) {
             (Ok(document), Ok(reading)) => (document, reading),
             (Err(error), _) | (_, Err(error)) => {
@@ -142,7 +198,7 @@ impl ShareAudit {
 
         // The forest may have been opened with a forged copy of its record, and therefore with the wrong provider.
         audit.is_view_doubtful |= !deployment::is_planted(&document) && forest.provider.kind().is_some();
-        audit.check_statements(forest, &document, registry, probes)?;
+        audit.check_statements(forest, &document, registry, files, probes)?;
         if document.open_key.is_some() {
             audit
                 .notes
@@ -156,20 +212,18 @@ impl ShareAudit {
         forest: &LocatedForest<'_>,
         document: &ForestDocument,
         registry: &Registry,
+        files: &ShareFiles,
         probes: &[NodeProbeResult],
     ) -> Result<(), CliError> {
         let share = forest.provider.registry_client();
         let id = &document.forest;
-        let verified = share.verify_registry(&share.read_unverified()?, id)?;
+        let verified = share.verify_registry(&files.registry, id)?;
         if let Some(message) = verified.describe_unsigned_entries() {
             self.add(id, Reason::EntryUnsigned, &message, Reason::EntryUnsigned.remedy());
         }
 
         let mut forged = verified.tampering;
-        if share
-            .read_cluster_record(id)
-            .is_ok_and(|record| record.problem == Some(ClusterRecordProblem::Forged))
-        {
+        if files.cluster.as_ref().is_some_and(|record| record.problem == Some(ClusterRecordProblem::Forged)) {
             forged.push("the cluster record".to_owned());
         }
         if !forged.is_empty() {
@@ -269,17 +323,22 @@ pub(crate) fn is_command_running(
     env: &EnvironmentVariables,
 ) -> bool {
     let forest = &document.forest;
-    document.unfinished_operations().next().is_some()
-        && (describe_lock_holder(share, forest, env.state_dir().ok().as_deref()).is_some()
-// The command may have finished and released its lock since the document was read.
-|| share.read_signed(forest).is_ok_and(|newest| newest.version() != document.version()))
+    if document.unfinished_operations().next().is_none() {
+        return false;
+    }
+    if describe_lock_holder(share, forest, env.state_dir().ok().as_deref()).is_some() {
+        return true;
+    }
+
+    // The command may have finished and released its lock since the document was read.
+    share.forget_recent_reads();
+    share.read_signed(forest).is_ok_and(|newest| newest.version() != document.version())
 }
 
-fn describe_locks(forest: &LocatedForest<'_>) -> Vec<String> {
-    let share = forest.provider.registry_client();
-    let state_dir = forest.provider.env.state_dir().ok();
+fn describe_locks(share: &RegistryClient, forest: &ForestId, env: &EnvironmentVariables) -> Vec<String> {
+    let state_dir = env.state_dir().ok();
     let holders = [
-        ("the operation lock", describe_lock_holder(share, &forest.record.id, state_dir.as_deref())),
+        ("the operation lock", describe_lock_holder(share, forest, state_dir.as_deref())),
         (
             "the registry lease",
             overdue_lease_holder(share.backend(), &SystemClock)

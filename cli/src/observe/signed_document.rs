@@ -83,7 +83,12 @@ impl LocatedForest<'_> {
             .filter_map(|report| Some((report.node_id.clone(), report.stored_document.clone()?)))
             .collect();
 
-        // The share is read after the nodes, so that a concurrent change does not make them seem to be ahead of it.
+        // If a node has another document, the share is read after it, so that a concurrent change does not make the node
+        // seem to be ahead.
+        let copy = share.read_sealed_copy(&self.record.id).map(|copy| copy.summary());
+        if stored.is_empty() || stored.values().any(|held| Some(held) != copy.as_ref()) {
+            share.forget_recent_reads();
+        }
         let own = self.read_any_document().await?;
         let mut fetched = Vec::new();
         let mut unverified_files = Vec::new();

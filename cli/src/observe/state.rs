@@ -8,7 +8,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::version::NatsVersion;
 use forest_core::backup_location::BackupId;
-use forest_core::cluster_record::NodeLeaveStage;
+use forest_core::cluster_record::{NodeLeaveStage, VerifiedClusterRecord};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::keys::NodePublicKey;
 use forest_core::registry::Registry;
@@ -91,13 +91,15 @@ impl ObservedForest {
     pub(crate) async fn read(forest: &LocatedForest<'_>, registry: &Registry) -> Result<Self, CliError> {
         let probes = forest.provider.http().probe_agents(&forest.nodes.targets).await;
         let reading = forest.read_document_from(&probes, SilentAgents::AskMachines).await?;
-        Self::from_probes(forest, registry, reading, &probes)
+        let cluster = forest.provider.registry_client().read_cluster_record(&forest.record.id).ok();
+        Self::from_probes(forest, registry, cluster.as_ref(), reading, &probes)
     }
 
-    /// Like [`Self::read`], for a caller that has already probed the nodes.
+    /// Like [`Self::read`], for a caller that has already probed the nodes and read the `cluster` record.
     pub(crate) fn from_probes(
         forest: &LocatedForest<'_>,
         registry: &Registry,
+        cluster: Option<&VerifiedClusterRecord>,
         reading: DocumentReading,
         probes: &[NodeProbeResult],
     ) -> Result<Self, CliError> {
@@ -107,8 +109,7 @@ impl ObservedForest {
         let entries = registry.entries(id);
         let mut departing = removed_nodes(registry, id);
 
-        let cluster = share.read_cluster_record(id).ok().map(|verified| verified.record);
-        let cluster = cluster.as_ref().and_then(|cluster| cluster.record());
+        let cluster = cluster.and_then(|verified| verified.record.record());
         let leaving = cluster.and_then(|cluster| cluster.leaving.as_ref());
         departing.extend(leaving.and_then(|leaving| leaving.node.parse().ok()));
         let witness = cluster.and_then(|cluster| cluster.witness.as_ref());

@@ -225,6 +225,9 @@ impl OperationLock {
 
     /// Renews `file` on a thread of its own, because the command's thread may block, for example at a prompt.
     fn keep(&self, share: &RegistryClient, forest: &ForestId, mut file: LockFile) -> Result<(), CliError> {
+        // The previous holder may have changed the forest.
+        share.forget_recent_reads();
+
         let (stop, stopped) = mpsc::channel();
         let state = self.state.clone();
         state.send_replace(LockState::HeldUntil(Instant::now() + RENEW_TIMEOUT));

@@ -4,14 +4,16 @@
 mod cache;
 pub(crate) mod known_operators;
 mod rebuild;
+mod recent;
 pub(crate) mod removed_logins;
 pub(crate) mod revoked_keys;
 mod signed;
+mod tested_server;
 mod verified;
 
 use std::path::Path;
 use std::str::FromStr as _;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use forest_basics::fault::Fault;
@@ -31,6 +33,7 @@ use forest_shared_file::{
 use forest_webdav::{WebDavBackend, WebDavClient, WebDavSetupError, dirs};
 use serde_json::{Map, Value};
 
+use self::recent::RecentReads;
 use self::signed::OperatorProfile;
 use super::webdav_backups::WebDavBackupStorage;
 use crate::config::RegistryConfig;
@@ -58,6 +61,7 @@ pub struct RegistryClient {
     node_caches: Vec<Registry>,
     /// Where this machine keeps its operator key and its copies of signed documents.
     operator: OperatorProfile,
+    recent: Arc<Mutex<RecentReads>>,
     /// Whether a member keeps the share.
     is_built_in: bool,
     /// The error of the share, if this client reads only this machine's copies.
@@ -144,8 +148,21 @@ impl RegistryClient {
             files,
             node_caches: Vec::new(),
             operator: OperatorProfile::default(),
+            recent: Arc::default(),
             is_built_in: false,
             offline_cause: None,
+        }
+    }
+
+    /// Continues where `other` has left off, if that is a client of the same WebDAV share: with its connections and recent
+    /// reads, or with its outage.
+    pub(crate) fn continue_from(&mut self, other: &Self) {
+        if let Some(error) = other.outage() {
+            *self = self.offline(error);
+        } else if let (Some(own), Some(webdav)) = (&self.webdav, &other.webdav)
+            && own.location() == webdav.location()
+        {
+            *self = Self { operator: self.operator.clone(), ..other.clone() };
         }
     }
 
@@ -165,11 +182,13 @@ impl RegistryClient {
     /// A missing file counts as an empty registry, unless a last good copy exists. A missing directory is an error.
     /// During an [outage](Self::outage), the result is this machine's copy.
     pub fn read_unverified(&self) -> Result<Registry, CliError> {
+        self.remember_registry(None);
         let current = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &self.files) {
             Ok(parsed) => {
                 let repaired = repair_from_last_good(&*self.backend, &self.files, &parsed.value)?;
                 let registry = repaired.unwrap_or(parsed.value);
                 self.cache_registry(&registry);
+                self.remember_registry(Some(&registry));
                 registry
             }
             Err(FileReadError::Missing(missing)) if !missing.copy => {
@@ -205,7 +224,7 @@ impl RegistryClient {
         let Some(webdav) = &self.webdav else { return Ok(()) };
         dirs::create_dir_all(webdav)?;
         // Check conformance first, so that nothing is stored on a server that could lose updates.
-        webdav.verify_exclusion()?;
+        self.with_tested_server(|| Ok(webdav.verify_exclusion()?))?;
 
         for dir in subdirectories {
             self.ensure_directory(dir)?;
@@ -252,7 +271,8 @@ impl RegistryClient {
     ) -> Result<(), CliError> {
         let options = FileUpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
         let mut written = None;
-        run_update(self.backend(), &RegistryTimeouts::default(), &options, &mut |current: &Registry| {
+        self.remember_registry(None);
+        self.update_file(&options, &mut |current: &Registry| {
             let repaired = self.repair_from_caches(current);
             written = change(repaired.as_ref().unwrap_or(current))?.or(repaired);
             Ok(written.clone())
@@ -264,12 +284,21 @@ impl RegistryClient {
         Ok(())
     }
 
+    fn update_file<D: SharedFile>(
+        &self,
+        options: &FileUpdateOptions,
+        change: &mut dyn FnMut(&D) -> Result<Option<D>, CliError>,
+    ) -> Result<(), CliError> {
+        self.with_tested_server(|| run_update(self.backend(), &RegistryTimeouts::default(), options, change))
+    }
+
     /// Deletes the cluster record and the signed document of `forest`, including all copies. Missing files are not an
     /// error.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the file that could not be deleted.
     pub fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
+        self.forget_recent_reads();
         self.delete_own_copy(forest)?;
         self.cache(&cluster_record::file_paths(forest).file, None);
         if self.is_built_in {

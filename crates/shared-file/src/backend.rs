@@ -132,6 +132,11 @@ pub trait RegistryBackend: DirectoryStorage {
         Ok(())
     }
 
+    /// Returns whether independent calls should be made at the same time, because each waits for a distant server.
+    fn allows_concurrent_calls(&self) -> bool {
+        false
+    }
+
     /// Reads a file for the holder of the registry lease, whose update is based on the result. It never reuses a handle
     /// that another process on this machine opened earlier.
     ///

@@ -15,9 +15,8 @@ use crate::remove::remove_recursively;
 const MAX_LEFTOVERS_PER_PASS: usize = 100;
 
 /// Removes old files that dead holders of the registry lease left behind. Runs under the lease, after a commit.
-/// `listing` is a recent directory listing, if there is one. A failed removal is left to the next pass.
-pub(super) fn remove_leftovers(cx: &RegistryUpdateContext<'_>, listing: Option<Vec<String>>) {
-    let names = listing.unwrap_or_else(|| cx.backend.list("").unwrap_or_default());
+/// `names` is a recent listing of the directory. A failed removal is left to the next pass.
+pub(super) fn remove_leftovers(cx: &RegistryUpdateContext<'_>, names: &[String]) {
     let is_leftover = |name: &&String| {
         [PREPARED_PREFIX, MOVED_OUT_PREFIX, QUARANTINE_TEMP_PREFIX, REPLACED_PREFIX, INTENT_PREFIX]
             .iter()

@@ -3,6 +3,7 @@
 use crate::backend::{
     BackendResult, FileReplacePrecondition, RegistryBackendErrorKind, ReplaceFileRequest, ignore_not_found,
 };
+use crate::concurrent;
 use crate::content::SharedFilePaths;
 use crate::lease::{HeldRegistryWriteLease, RegistryUpdateContext};
 
@@ -27,17 +28,16 @@ pub(super) fn commit_file(
     base: &FileReplacePrecondition,
     is_restore: bool,
 ) -> BackendResult<CommitOutcome> {
-    if !lease.is_held()? {
-        return Ok(CommitOutcome::LeaseLost);
-    }
-
     let staged_copy = lease.staged_copy_path();
     let staged_file = lease.staged_file_path();
     // Stage both files before publishing either, so that a full disk is detected before anything is replaced.
-    for staged in [&staged_copy, &staged_file] {
-        if ignore_not_found(cx.backend.stage(staged, bytes))?.is_none() {
-            return Ok(CommitOutcome::LeaseLost);
-        }
+    let stage = |path| cx.backend.stage(path, bytes);
+    let staging = concurrent::all(
+        cx.backend,
+        &[&|| lease.require_held(), &|| stage(&staged_copy), &|| stage(&staged_file)],
+    );
+    if ignore_not_found(staging)?.is_none() {
+        return Ok(CommitOutcome::LeaseLost);
     }
 
     let mut order =

@@ -70,17 +70,17 @@ pub(super) struct ProcessedRegistryChangeBatch<D> {
     pub(super) value: Option<D>,
     /// The files of queued registry changes (intents) that were processed.
     intent_files: Vec<String>,
-    /// The names in the registry's directory that are not queued changes (intents).
-    pub(super) other_files: Vec<String>,
 }
 
 impl<D: SharedFile> ProcessedRegistryChangeBatch<D> {
-    /// Applies the queued registry changes (intents) to `current`, except for the lease holder's `own`.
+    /// Applies the queued registry changes (intents) to `current`, except for the lease holder's `own`. It takes their
+    /// names out of the `listing` of the registry's directory.
     pub(super) fn apply_pending(
         lease: &HeldRegistryWriteLease<'_>,
         cx: &RegistryUpdateContext<'_>,
         files: &SharedFilePaths,
         own: &QueuedRegistryChangeState,
+        listing: &mut Vec<String>,
         current: &D,
     ) -> Self {
         let suffix = temp_file_suffix(&files.file);
@@ -88,10 +88,9 @@ impl<D: SharedFile> ProcessedRegistryChangeBatch<D> {
             let is_own = matches!(own, QueuedRegistryChangeState::Submitted(own) if own == name);
             name.starts_with(INTENT_PREFIX) && name.ends_with(&suffix) && !is_own
         };
-        let (pending, other_files): (Vec<String>, _) =
-            cx.backend.list("").unwrap_or_default().into_iter().partition(is_pending);
+        let pending: Vec<String> = listing.extract_if(.., |name| is_pending(name)).collect();
 
-        let mut batch = Self { value: None, intent_files: Vec::new(), other_files };
+        let mut batch = Self { value: None, intent_files: Vec::new() };
         for name in pending.into_iter().take(MAX_INTENTS_PER_COMMIT) {
             if !lease.has_spare_time() {
                 break;

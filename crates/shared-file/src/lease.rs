@@ -19,7 +19,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backend::{BackendResult, RegistryBackend, RegistryBackendErrorKind, ignore_not_found};
+use crate::backend::{
+    BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp,
+    ignore_not_found,
+};
 use crate::clock::{Backoff, Clock};
 use crate::owner::ProcessIdentity;
 use crate::remove::remove_recursively;
@@ -167,12 +170,25 @@ impl HeldRegistryWriteLease<'_> {
         self.cx.clock.boottime().saturating_sub(self.acquired_at) < self.cx.timeouts.lease_hold / 4
     }
 
-    /// Returns whether this process still holds the registry lease. Reopens the lease's file, because cached data
-    /// proves nothing.
+    /// Returns whether this process still holds the registry lease.
     pub(super) fn is_held(&self) -> BackendResult<bool> {
+        Ok(ignore_not_found(self.require_held())?.is_some())
+    }
+
+    /// Fails with "not found" unless this process still holds the registry lease. Reopens the lease's file, because
+    /// cached data proves nothing.
+    pub(super) fn require_held(&self) -> BackendResult<()> {
         let path = format!("{LEASE_DIR}/{}", self.nonce);
-        let content = ignore_not_found(self.cx.retry_read(|| self.cx.backend.read(&path)))?;
-        Ok(self.is_within_hold_time() && content.is_some_and(|(bytes, _)| bytes == self.record))
+        let (content, _) = self.cx.retry_read(|| self.cx.backend.read(&path))?;
+        if self.is_within_hold_time() && content == self.record {
+            return Ok(());
+        }
+        Err(RegistryBackendError {
+            op: RegistryBackendOp::Read,
+            path: self.cx.backend.display_path(&path),
+            kind: RegistryBackendErrorKind::NotFound,
+            source: "the registry lease was lost".into(),
+        })
     }
 
     /// Releases the registry lease, in up to three attempts. If they all fail, this process breaks the lease in its

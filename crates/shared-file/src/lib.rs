@@ -86,6 +86,7 @@ pub mod backend;
 mod cleanup;
 pub mod clock;
 mod commit;
+pub mod concurrent;
 pub mod content;
 pub mod flock;
 mod format;

@@ -22,6 +22,7 @@ use crate::backend::{
 use crate::cleanup::remove_leftovers;
 use crate::clock::Clock;
 use crate::commit::{CommitOutcome, commit_file};
+use crate::concurrent;
 use crate::content::{CorruptFileError, SharedFile, SharedFilePaths, check_size};
 use crate::fs::{REPLACED_PREFIX, temp_file_suffix};
 use crate::group_commit::{ProcessedRegistryChangeBatch, QueuedRegistryChangeState};
@@ -162,7 +163,7 @@ pub fn update_with_cache<D: SharedFile, E: std::error::Error + 'static>(
         intent_state: QueuedRegistryChangeState::NotSubmitted,
         has_submitted_intent: false,
         is_applied: false,
-        listing: None,
+        listing: Vec::new(),
         corruption_timer: None,
         saw_corruption: false,
     };
@@ -201,7 +202,7 @@ struct UpdateInProgress<'a, D, E> {
     /// Whether another updater has applied the change that this update queued (its intent).
     is_applied: bool,
     /// The last listing of the registry's directory made while holding the lease.
-    listing: Option<Vec<String>>,
+    listing: Vec<String>,
     corruption_timer: Option<CorruptFileTimer>,
     /// Whether this update has seen a corrupt file at any point.
     saw_corruption: bool,
@@ -259,7 +260,7 @@ impl<D: SharedFile, E: std::error::Error + 'static> UpdateInProgress<'_, D, E> {
 
         let attempt = self.update_under_lease(&lease);
         if let Ok(AttemptOutcome::Done(FileUpdateOutcome::Committed { .. })) = attempt {
-            remove_leftovers(&cx, self.listing.take());
+            remove_leftovers(&cx, &self.listing);
         }
         lease.release();
         attempt
@@ -325,15 +326,22 @@ impl<D: SharedFile, E: std::error::Error + 'static> UpdateInProgress<'_, D, E> {
         lease: &HeldRegistryWriteLease<'_>,
     ) -> Result<AttemptOutcome, FileUpdateError<E>> {
         let files = &self.options.files;
-        let InvalidContent { content, tag, cause } =
-            match self.cx.retry_read(|| read_latest::<D>(self.cx.backend, files))? {
-                ParseOutcome::Valid(ParsedFile { value, tag, .. }) => {
-                    self.corruption_timer = None;
-                    let repaired = self.repair(&value)?;
-                    return self.apply(lease, &value, repaired, &FileReplacePrecondition::Tag(tag));
-                }
-                ParseOutcome::Invalid(invalid) => invalid,
-            };
+        let cx = self.cx;
+        let (latest, listing) = concurrent::both(
+            cx.backend,
+            || cx.retry_read(|| read_latest::<D>(cx.backend, files)),
+            || cx.backend.list("").unwrap_or_default(),
+        );
+        self.listing = listing;
+
+        let InvalidContent { content, tag, cause } = match latest? {
+            ParseOutcome::Valid(ParsedFile { value, tag, .. }) => {
+                self.corruption_timer = None;
+                let repaired = self.repair(&value)?;
+                return self.apply(lease, &value, repaired, &FileReplacePrecondition::Tag(tag));
+            }
+            ParseOutcome::Invalid(invalid) => invalid,
+        };
 
         let is_missing = content == RawContent::Missing;
         let base =
@@ -421,9 +429,9 @@ impl<D: SharedFile, E: std::error::Error + 'static> UpdateInProgress<'_, D, E> {
             &self.cx,
             &self.options.files,
             &self.intent_state,
+            &mut self.listing,
             start,
         );
-        self.listing = Some(std::mem::take(&mut batch.other_files));
 
         let next = (self.change)(batch.value.as_ref().unwrap_or(start)).map_err(FileUpdateError::Change)?;
         let has_own_change = next.is_some() || repaired.is_some();

@@ -19,11 +19,14 @@
 //!
 //! **Acquiring the lease.** The lease directory is listed regardless of the response to the MOVE. In a race, WsgiDAV
 //! moves the second directory inside the first, and it is then moved out again. Whether MOVE provides mutual exclusion
-//! at all is tested once, on two private directories (`conformance`).
+//! at all is tested on two private directories (`conformance`), unless the caller has an earlier result.
 //!
 //! **Reading for an update.** After a node replaces a file, lighttpd serves the old contents for a second or two, and
 //! rclone truncates the new contents to the old length. A server-side copy under a new name always has the current
 //! contents.
+//!
+//! **Concurrent requests.** Up to three independent requests are sent at once, each on its own connection. A server may
+//! limit those, so the backend sends one at a time after the first sign of a refusal.
 //!
 //! Durability of an acknowledged write depends on the server, because WebDAV has no sync operation.
 
@@ -34,11 +37,12 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use forest_shared_file::{
     DirectoryStorage, FileReplacePrecondition, FileVersionTag, RegistryBackend, RegistryBackendError,
-    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
+    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest, concurrent,
 };
 use jiff::Timestamp;
 use url::Url;
 
+pub use self::conformance::ServerConformance;
 use crate::etag::HttpCacheValidators;
 use crate::http::{HttpRequest, HttpResponse, HttpTransport};
 use crate::location::WebDavRegistryUrl;
@@ -59,8 +63,10 @@ type HttpHeader = (&'static str, String);
 pub struct WebDavBackend {
     location: WebDavRegistryUrl,
     http: Box<dyn HttpTransport>,
-    /// Whether the WebDAV server has ever responded.
-    has_responded: AtomicBool,
+    /// The `Server` header of the first response, once there has been one.
+    server_name: OnceLock<Option<String>>,
+    /// Whether a request has failed in a way that a limit on connections could explain.
+    may_limit_connections: AtomicBool,
     /// Whether the WebDAV server honours `If-Match`, once that has been tested.
     if_match_support: OnceLock<bool>,
     /// Whether the WebDAV server has passed the check that it can safely hold the registry.
@@ -78,7 +84,8 @@ impl WebDavBackend {
         Self {
             location,
             http,
-            has_responded: AtomicBool::new(false),
+            server_name: OnceLock::new(),
+            may_limit_connections: AtomicBool::new(false),
             if_match_support: OnceLock::new(),
             passed_conformance: AtomicBool::new(false),
             may_serve_stale_listings: AtomicBool::new(false),
@@ -107,11 +114,16 @@ impl WebDavBackend {
     ) -> Result<HttpResponse, RegistryBackendError> {
         let path = url.to_string();
         let request = HttpRequest { method, url, headers, body: body.to_vec() };
-        let response = self.http.send(request).map_err(|err| {
-            let kind = err.kind(self.has_responded.load(Ordering::Relaxed));
+        let result = self.http.send(request);
+        if !result.as_ref().is_ok_and(|response| !matches!(response.status, 403 | 429 | 503)) {
+            self.may_limit_connections.store(true, Ordering::Relaxed);
+        }
+
+        let response = result.map_err(|err| {
+            let kind = err.kind(self.server_name.get().is_some());
             RegistryBackendError { op, path, kind, source: err.into() }
         })?;
-        self.has_responded.store(true, Ordering::Relaxed);
+        self.server_name.get_or_init(|| response.server.clone());
         Ok(response)
     }
 
@@ -462,20 +474,26 @@ impl RegistryBackend for WebDavBackend {
         conformance::check_once(self)
     }
 
+    fn allows_concurrent_calls(&self) -> bool {
+        // The first request shows whether the server can be reached at all.
+        self.server_name.get().is_some() && !self.may_limit_connections.load(Ordering::Relaxed)
+    }
+
     fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
-        let (first_read, tag) = match self.read(path) {
+        let copy = format!("{LEASE_DIR}/{:016x}.copy", rand::random::<u64>());
+        let headers = [("Destination", self.location.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
+        let send_copy =
+            || self.send_checked(RegistryBackendOp::Read, "COPY", &self.location.url(path), &headers, &[]);
+        let (first_read, copied) = concurrent::both(self, || self.read(path), send_copy);
+
+        let (first_read, tag) = match first_read {
             Err(err) if err.kind == RegistryBackendErrorKind::NotFound => {
                 return self.confirm_absent(path).and(Err(err));
             }
             read => read?,
         };
 
-        let copy = format!("{LEASE_DIR}/{:016x}.copy", rand::random::<u64>());
-        let headers =
-            vec![("Destination", self.location.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
-        if let Err(err) =
-            self.send_checked(RegistryBackendOp::Read, "COPY", &self.location.url(path), &headers, &[])
-        {
+        if let Err(err) = copied {
             // Without COPY, read again. The second result is at least as recent as the first.
             tracing::debug!(%err, "WebDAV COPY failed; reading the file again instead");
             return self.read(path);
@@ -489,8 +507,9 @@ impl RegistryBackend for WebDavBackend {
 
     fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), RegistryBackendError> {
         self.rename_dir(RegistryBackendOp::MoveNew, from, to)?;
-        if self.list(to)?.iter().any(|entry| entry == name) {
-            return Ok(());
+        let entries = self.list(to)?;
+        if entries.iter().any(|entry| entry == name) {
+            return conformance::require_not_merged(self, to, name, &entries);
         }
         // The server may have moved the directory inside the existing one. If so, move it back.
         let nested_path = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));

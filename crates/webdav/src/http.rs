@@ -11,7 +11,7 @@ use forest_basics::secret::Secret;
 use forest_basics::storage_box;
 use forest_shared_file::{MAX_SHARED_FILE_BYTES, RegistryBackendErrorKind};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
+use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION, SERVER};
 use tokio::net::lookup_host;
 use url::Url;
 
@@ -53,6 +53,8 @@ pub struct HttpResponse {
     pub last_modified: Option<String>,
     /// Value of the `Location` header.
     pub location: Option<String>,
+    /// Value of the `Server` header.
+    pub server: Option<String>,
     /// The whole body.
     pub body: Vec<u8>,
 }
@@ -215,6 +217,7 @@ async fn send_and_read(
         etag: header(headers, ETAG),
         last_modified: header(headers, LAST_MODIFIED),
         location: header(headers, LOCATION),
+        server: header(headers, SERVER),
         body: Vec::new(),
     };
 

@@ -23,7 +23,7 @@ pub mod propfind;
 pub mod status;
 pub mod upload;
 
-pub use backend::WebDavBackend;
+pub use backend::{ServerConformance, WebDavBackend};
 pub use http::{
     HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient, WebDavCredentials,
     WebDavSetupError,

@@ -14,6 +14,7 @@ use crate::error::CliError;
 impl RegistryClient {
     /// Moves aside whatever would make an update of the registry or of the forest's documents fail, and returns the registry.
     pub fn make_usable(&self, forest: &ForestId) -> Result<Registry, CliError> {
+        self.forget_recent_reads();
         clear_update_obstacles(&*self.backend, RECORD_DIR)?;
         self.ensure_directory(RECORD_DIR)?;
         self.quarantine::<Registry>(&self.files)?;

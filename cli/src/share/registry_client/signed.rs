@@ -27,11 +27,11 @@ use forest_core::signed_document::{
 };
 use forest_shared_file::{
     FileReadError, FileUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts, SharedFile as _,
-    SystemClock, read,
+    SystemClock, concurrent, read,
 };
 use jiff::Timestamp;
 
-use super::{RegistryClient, run_update};
+use super::RegistryClient;
 use crate::config::operator_key;
 use crate::error::CliError;
 use crate::host::atomic_file;
@@ -395,7 +395,8 @@ impl RegistryClient {
         published.map(drop)
     }
 
-    /// Replaces the share's document with what `decide` makes of the newest verified one, under the write lease.
+    /// Replaces the share's document with what `decide` makes of the newest verified one. Only a change takes the
+    /// write lease.
     fn publish(
         &self,
         forest: &ForestId,
@@ -403,11 +404,13 @@ impl RegistryClient {
         decide: &mut dyn FnMut(VerifiedOrRejected) -> Result<TrustedDocument, CliError>,
     ) -> Result<ForestDocument, CliError> {
         let files = signed_document::document_paths(forest);
-        self.ensure_directory(RECORD_DIR)?;
+        let has_last_good = || self.backend.read(&files.last_good).is_ok();
 
         // The copy is read first, so that a concurrent change on this machine does not look like a replay.
         let copy = self.read_own_copy_of_instance(forest, instance);
-        let offered = self.read_offered(forest)?;
+        let (offered, had_last_good) =
+            concurrent::both(self.backend(), || self.fetch_offered(forest), has_last_good);
+        let offered = offered?;
 
         // A change that must fail does so before anything on the share is discarded.
         let mut published = decide(self.newest(forest, offered.clone(), instance)?)?;
@@ -417,16 +420,22 @@ impl RegistryClient {
 
         // The update would restore a damaged file from the share's backup copy, which any node can have written.
         if offered.is_err() {
+            self.ensure_directory(RECORD_DIR)?;
             self.discard(&files.file)?;
         }
-        if offered.is_err() || self.backend.read(&files.last_good).is_err() {
+        // The copy is briefly missing while a writer replaces it.
+        if offered.is_err() || !had_last_good && !has_last_good() {
             self.discard(&files.last_good)?;
         }
+        if offered.as_ref() == Ok(published.file()) {
+            self.save_own_copy(&published)?;
+            return Ok(self.unseal(published).content().clone());
+        }
 
+        self.remember_document(None);
         let options = FileUpdateOptions { files, create_missing: true, intent: None };
         let empty = SignedForestDocument::empty();
-        let timeouts = RegistryTimeouts::default();
-        run_update(self.backend(), &timeouts, &options, &mut |shared: &SignedForestDocument| {
+        self.update_file(&options, &mut |shared: &SignedForestDocument| {
             if shared != offered.as_ref().unwrap_or(&empty) && shared != published.file() {
                 published = decide(self.newest(forest, Ok(shared.clone()), instance)?)?;
             }
@@ -436,6 +445,7 @@ impl RegistryClient {
             Ok(Some(published.file().clone()))
         })?;
 
+        self.remember_document(Some(published.file()));
         self.save_own_copy(&published)?;
         Ok(self.unseal(published).content().clone())
     }
@@ -472,8 +482,16 @@ impl RegistryClient {
         result.map_err(CliError::from)
     }
 
-    /// Reads the share's file without verifying it. The outer error means that the share is not accessible.
+    /// Like [`Self::fetch_offered`], unless the share has just been seen to have this machine's copy.
     fn read_offered(&self, forest: &ForestId) -> Result<OfferedFile, CliError> {
+        match self.recent_document(forest) {
+            Some(file) => Ok(Ok(file)),
+            None => self.fetch_offered(forest),
+        }
+    }
+
+    /// Reads the share's file without verifying it. The outer error means that the share is not accessible.
+    fn fetch_offered(&self, forest: &ForestId) -> Result<OfferedFile, CliError> {
         let files = signed_document::document_paths(forest);
         let mut timeouts = RegistryTimeouts::default();
         // A command reads the file many times, so an attacker could delay it by damaging the file. Only the first read
@@ -483,6 +501,7 @@ impl RegistryClient {
         }
         let result = read::<SignedForestDocument>(&*self.backend, &SystemClock, &timeouts, &files);
         self.operator.was_damaged.store(result.is_err(), Ordering::Relaxed);
+        self.remember_document(result.as_ref().ok().map(|parsed| &parsed.value));
         match result {
             Ok(parsed) => Ok(Ok(parsed.value)),
             Err(FileReadError::Missing(_)) => Ok(Err(DocumentRejection::Missing)),

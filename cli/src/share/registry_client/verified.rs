@@ -6,6 +6,7 @@
 use forest_basics::id::ForestId;
 use forest_core::cluster_record::{self, ClusterRecordFile, VerifiedClusterRecord};
 use forest_core::registry::{Registry, VerifiedRegistry, edit_forest, remove_forest};
+use forest_core::signed_document::ForestDocument;
 use forest_shared_file::{FileReadError, RegistryTimeouts, SharedFile as _, SystemClock, read};
 use jiff::Timestamp;
 
@@ -19,19 +20,24 @@ impl RegistryClient {
     /// # Errors
     /// Fails like [`Self::read_unverified`].
     pub fn read(&self, forest: &ForestId) -> Result<Registry, CliError> {
-        let file = self.read_unverified()?;
+        Ok(self.view_of(self.read_unverified()?, forest))
+    }
+
+    /// Returns what [`Self::read`] makes of `file`.
+    pub(crate) fn view_of(&self, file: Registry, forest: &ForestId) -> Registry {
         if file.forest(forest).is_none() && file.entries(forest).is_empty() {
-            return Ok(file);
+            return file;
         }
         let registry = match self.verify_registry(&file, forest) {
             Ok(view) => view.registry,
             Err(_) => without_statements(&file, forest),
         };
         // A forest stays known even if none of its entries counts.
-        Ok(edit_forest(&registry, forest, Timestamp::now(), |_| ()).unwrap_or(registry))
+        edit_forest(&registry, forest, Timestamp::now(), |_| ()).unwrap_or(registry)
     }
 
-    /// Verifies `file` with the newest document, which is read after it and therefore knows every honest writer.
+    /// Verifies `file` with the newest document. A statement is rejected only by a document that was read after it, and
+    /// therefore knows every honest writer.
     ///
     /// # Errors
     /// Fails like [`Self::read_signed`].
@@ -40,7 +46,26 @@ impl RegistryClient {
         file: &Registry,
         forest: &ForestId,
     ) -> Result<VerifiedRegistry, CliError> {
-        Ok(file.verified(&self.read_signed(forest)?, None))
+        self.verify_with_document(
+            forest,
+            |document| file.verified(document, None),
+            VerifiedRegistry::needs_repair,
+        )
+    }
+
+    fn verify_with_document<V>(
+        &self,
+        forest: &ForestId,
+        verify: impl Fn(&ForestDocument) -> V,
+        has_rejection: impl Fn(&V) -> bool,
+    ) -> Result<V, CliError> {
+        let is_reused = self.recent_document(forest).is_some();
+        let view = verify(&self.read_signed(forest)?);
+        if !is_reused || !has_rejection(&view) {
+            return Ok(view);
+        }
+        self.remember_document(None);
+        Ok(verify(&self.read_signed(forest)?))
     }
 
     /// Deletes the entries and tombstones of `forest` that every reader ignores: forged ones and former members' entries.
@@ -70,7 +95,11 @@ impl RegistryClient {
             Err(FileReadError::Unreadable(err)) => self.cached_instead(&files.file, err.into())?,
             Err(_) => ClusterRecordFile::empty(),
         };
-        Ok(file.verified(&self.read_signed(forest)?, None))
+        self.verify_with_document(
+            forest,
+            |document| file.verified(document, None),
+            |view| view.problem.is_some(),
+        )
     }
 }
 

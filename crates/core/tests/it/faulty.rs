@@ -219,6 +219,10 @@ impl RegistryBackend for FaultyBackend<'_> {
         self.inner.verify_exclusion()
     }
 
+    fn allows_concurrent_calls(&self) -> bool {
+        self.inner.allows_concurrent_calls()
+    }
+
     fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
         self.read_with(path, || self.inner.read_latest(path))
     }

@@ -8,6 +8,7 @@ use forest_basics::time::rfc3339;
 use crate::backend::{
     BackendResult, RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, ignore_not_found,
 };
+use crate::concurrent;
 use crate::content::join;
 use crate::lease::{
     HeldRegistryWriteLease, LEASE_DIR, PREPARED_PREFIX, RegistryLeaseFile, RegistryLeaseHolder,
@@ -110,7 +111,7 @@ struct RegistryLeaseWaiter<'a> {
 impl<'a> RegistryLeaseWaiter<'a> {
     /// Polls the registry lease once, and tries to acquire it if it is free or stale.
     fn poll(&mut self) -> BackendResult<Option<HeldRegistryWriteLease<'a>>> {
-        let Some(files) = ignore_not_found(self.cx.retry_read(|| self.cx.backend.list(LEASE_DIR)))? else {
+        let Some(files) = ignore_not_found(self.list_lease())? else {
             return self.try_acquire();
         };
         if let Some(nonce) = files.iter().find(|name| is_nonce(name)) {
@@ -131,6 +132,20 @@ impl<'a> RegistryLeaseWaiter<'a> {
         // Break the lease. One without a nonce file has no holder, whatever else it contains.
         break_lease(self.cx.backend, &files)?;
         self.try_acquire()
+    }
+
+    /// Lists the lease. It is usually free, so a waiter that has seen no holder prepares its own meanwhile, if it can.
+    fn list_lease(&mut self) -> BackendResult<Vec<String>> {
+        let cx = self.cx;
+        let list = || cx.retry_read(|| cx.backend.list(LEASE_DIR));
+        if !cx.backend.allows_concurrent_calls() || self.prepared.is_some() || self.observed.is_some() {
+            return list();
+        }
+
+        let (prepared, files) = concurrent::both(cx.backend, || self.prepare(), list);
+        // A failed preparation is repeated, and then reported, once the lease is free.
+        self.prepared = prepared.ok();
+        files
     }
 
     /// Returns whether the registry lease `nonce` is stale: this process abandoned it, its holder has exited, or it has
@@ -189,7 +204,8 @@ impl<'a> RegistryLeaseWaiter<'a> {
 
         // The rename may have succeeded despite the error, which only a listing can show.
         let kind = err.kind;
-        let is_acquired = cx.backend.list(LEASE_DIR).is_ok_and(|files| files.contains(&prepared.nonce));
+        let is_acquired = kind != RegistryBackendErrorKind::UnsupportedStorage
+            && cx.backend.list(LEASE_DIR).is_ok_and(|files| files.contains(&prepared.nonce));
         if is_acquired {
             return Ok(Some(prepared.into_lease(cx)));
         }
@@ -235,10 +251,13 @@ impl<'a> RegistryLeaseWaiter<'a> {
         let create_files = || {
             let dir = prepared.dir();
             cx.backend.mkdir(&dir)?;
-            for suffix in [".json", ".good"] {
-                cx.backend.write_new(&format!("{dir}/{}{suffix}", prepared.nonce), b"")?;
-            }
-            cx.backend.write_new(&join(&dir, &prepared.nonce), &prepared.record)
+            let create = |suffix: &str, content: &[u8]| {
+                cx.backend.write_new(&format!("{dir}/{}{suffix}", prepared.nonce), content)
+            };
+            concurrent::all(
+                cx.backend,
+                &[&|| create(".json", b""), &|| create(".good", b""), &|| create("", &prepared.record)],
+            )
         };
         if let Err(mut err) = create_files() {
             discard(cx.backend, &prepared);

@@ -176,11 +176,11 @@ fn temporary_files_of_dead_registry_lease_holders_are_removed_once_old() {
     fixture.backend.mkdir(&format!("{MOVED_OUT_PREFIX}a")).unwrap();
     fixture.backend.write_new(&format!("{MOVED_OUT_PREFIX}a/file"), b"").unwrap();
     fixture.backend.write_new(&format!("{PREPARED_PREFIX}b"), b"").unwrap();
-    remove_leftovers(&fixture.cx(&owner), None);
+    remove_leftovers(&fixture.cx(&owner), &fixture.names(""));
     assert_eq!(fixture.names("").len(), 2, "recent leftovers are kept");
     // File times come from the real clock, which keeps running, so leave a margin.
     fixture.clock.advance(fixture.timeouts.leftover_ttl * 2);
-    remove_leftovers(&fixture.cx(&owner), None);
+    remove_leftovers(&fixture.cx(&owner), &fixture.names(""));
     assert_eq!(fixture.names(""), [""; 0]);
 }
 

@@ -9,6 +9,7 @@ use forest_shared_file::{
     DirectoryStorage as _, RegistryBackend as _, RegistryBackendError, RegistryBackendErrorKind,
     RegistryBackendOp,
 };
+use serde::{Deserialize, Serialize};
 
 use super::{TRASH_PREFIX, WebDavBackend};
 use crate::status::WebDavStatusError;
@@ -20,6 +21,62 @@ const FAILURE_THRESHOLD: u32 = 12;
 /// Error message for a WebDAV server's stale directory cache, which rclone has with its default options.
 pub(super) const STALE_CACHE_MESSAGE: &str =
     "the WebDAV server serves stale directory listings (for rclone, serve with --dir-cache-time 0s)";
+
+const MERGED_MOVE_MESSAGE: &str = "the WebDAV server allows moving a directory onto an existing one, so two clients \
+                                   could hold the lease at once";
+
+/// The findings about a server that has passed the check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerConformance {
+    server_name: Option<String>,
+    supports_if_match: bool,
+    may_serve_stale_listings: bool,
+}
+
+impl WebDavBackend {
+    /// Returns the findings of the conformance check, once the server has passed it.
+    pub fn conformance(&self) -> Option<ServerConformance> {
+        if !self.passed_conformance.load(Ordering::Relaxed) {
+            return None;
+        }
+        Some(ServerConformance {
+            server_name: self.server_name.get()?.clone(),
+            supports_if_match: self.supports_if_match(),
+            may_serve_stale_listings: self.may_serve_stale_listings.load(Ordering::Relaxed),
+        })
+    }
+
+    /// Skips the check in favour of the `earlier` findings for this URL, if the server has responded under the same name.
+    pub fn assume_conformance(&self, earlier: &ServerConformance) {
+        if self.server_name.get() != Some(&earlier.server_name) || self.conformance().is_some() {
+            return;
+        }
+        self.if_match_support.get_or_init(|| earlier.supports_if_match);
+        self.may_serve_stale_listings.store(earlier.may_serve_stale_listings, Ordering::Relaxed);
+        self.passed_conformance.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Checks that the `entries` of `dir`, to which a directory with the owner file `name` was just moved, have no second
+/// owner. Otherwise it takes this client's files out. This protects the lease if the server has changed since its check.
+pub(super) fn require_not_merged(
+    backend: &WebDavBackend,
+    dir: &str,
+    name: &str,
+    entries: &[String],
+) -> Result<(), RegistryBackendError> {
+    let is_other_owner = |entry: &String| entry != name && entry.len() == name.len() && !entry.contains('.');
+    if !entries.iter().any(is_other_owner) {
+        return Ok(());
+    }
+
+    backend.passed_conformance.store(false, Ordering::Relaxed);
+    for entry in entries.iter().filter(|entry| entry.starts_with(name)) {
+        // Whatever remains goes with the other client's lease.
+        let _ = backend.remove(&format!("{dir}/{entry}"));
+    }
+    Err(nonconformance_error(backend, MERGED_MOVE_MESSAGE))
+}
 
 /// Checks that the WebDAV server can safely hold the registry, unless the check has already passed.
 pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), RegistryBackendError> {
@@ -75,11 +132,7 @@ fn check_exclusive_move(
     if entries == ["one"] {
         return Ok(());
     }
-    Err(nonconformance_error(
-        backend,
-        "the WebDAV server allows moving a directory onto an existing one, so two clients could hold the \
-         lease at once",
-    ))
+    Err(nonconformance_error(backend, MERGED_MOVE_MESSAGE))
 }
 
 fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> Result<(), RegistryBackendError> {

@@ -8,6 +8,7 @@ mod killed;
 mod launch_options;
 mod live_check;
 mod repair;
+mod round_trips;
 mod server_settings;
 mod setup;
 mod shrink;

@@ -6,9 +6,13 @@ use std::time::{Duration, SystemTime};
 
 use forest_basics::reason::Reason;
 use forest_shared_file::testing::VirtualClock;
-use forest_shared_file::{Clock as _, RegistryBackendErrorKind, RegistryTimeouts};
+use forest_shared_file::{
+    Clock as _, DirectoryStorage as _, RegistryBackend as _, RegistryBackendErrorKind, RegistryTimeouts,
+};
 use forest_tests::apache::{ApacheOptions, ApacheServer};
-use forest_webdav::{HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavClient};
+use forest_webdav::{
+    HttpRequest, HttpResponse, HttpTransport, HttpTransportError, WebDavBackend, WebDavClient,
+};
 use jiff::Timestamp;
 
 use crate::fixture::{RegistryFixture, has_marker, remote_owner, write_marker};
@@ -196,5 +200,88 @@ fn webdav_server_that_always_fails_one_kind_of_request_is_reported_as_unsupporte
         .unwrap_err();
     assert_eq!(err.reason(), Some(Reason::RegistryServerUnsupported), "{err}");
     assert!(clock.boottime() - started_at < Duration::from_secs(20));
+    assert_eq!(fixture.leftovers(), [""; 0]);
+}
+
+/// Returns a backend for `fixture` that has had a response, and that relies on an earlier conformance check.
+fn backend_with_earlier_check(
+    apache: &ApacheServer,
+    fixture: &WebDavFixture<'_>,
+    http: impl HttpTransport + 'static,
+) -> WebDavBackend {
+    let earlier = apache.backend(&fixture.registry_path());
+    earlier.verify_exclusion().unwrap();
+
+    let backend = apache.backend_with_transport(&fixture.registry_path(), http);
+    backend.list("").unwrap();
+    backend.assume_conformance(&earlier.conformance().unwrap());
+    backend
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn earlier_conformance_check_does_not_count_for_a_server_with_another_name() {
+    let apache = ApacheServer::start(ApacheOptions::default());
+    let client = Arc::new(apache.client());
+    let fixture = WebDavFixture::new(&apache, &client);
+    let rename = |client: &WebDavClient, request: HttpRequest| {
+        Ok(HttpResponse { server: Some("copyparty".to_owned()), ..client.send(request)? })
+    };
+
+    let same = backend_with_earlier_check(&apache, &fixture, Arc::clone(&client));
+    let other = backend_with_earlier_check(&apache, &fixture, InterceptingHttpClient(client, rename));
+
+    assert!(same.conformance().is_some() && same.supports_if_match());
+    assert_eq!(other.conformance(), None);
+}
+
+/// The server has passed its check, and now merges the prepared lease into one that another writer has just acquired.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn webdav_server_that_has_begun_to_merge_directories_is_refused_and_the_other_lease_is_kept() {
+    let apache = ApacheServer::start(ApacheOptions::default());
+    let client = Arc::new(apache.client());
+    let fixture = WebDavFixture::new(&apache, &client);
+    let other_owner = fixture.dir().join(".registry.lease").join("0".repeat(32));
+    let merge = move |client: &WebDavClient, request: HttpRequest| {
+        let acquires_lease = request.headers.iter().any(|(_, value)| value.ends_with("/.registry.lease/"));
+        let response = client.send(request)?;
+        if acquires_lease {
+            std::fs::write(&other_owner, "").unwrap();
+        }
+        Ok(response)
+    };
+    let backend = backend_with_earlier_check(&apache, &fixture, InterceptingHttpClient(client, merge));
+    let clock = VirtualClock::new(Timestamp::now());
+
+    let result = write_marker(&backend, &clock, &remote_owner("cli"), &RegistryTimeouts::default(), "cli");
+
+    assert_eq!(result.unwrap_err().reason(), Some(Reason::RegistryServerUnsupported));
+    assert_eq!(backend.list(".registry.lease").unwrap(), ["0".repeat(32)]);
+    assert_eq!(fixture.read_file("registry.json"), None);
+    assert_eq!(backend.conformance(), None);
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn webdav_update_succeeds_on_a_server_that_accepts_only_one_connection() {
+    let apache = ApacheServer::start(ApacheOptions::default());
+    let client = Arc::new(apache.client());
+    let fixture = WebDavFixture::new(&apache, &client);
+    let first_thread = std::thread::current().id();
+    let refuse_others = move |client: &WebDavClient, request: HttpRequest| {
+        if std::thread::current().id() != first_thread {
+            return Err(HttpTransportError::ConnectFailed("connection refused".to_owned()));
+        }
+        client.send(request)
+    };
+    let backend =
+        backend_with_earlier_check(&apache, &fixture, InterceptingHttpClient(client, refuse_others));
+    assert!(backend.allows_concurrent_calls());
+    let clock = VirtualClock::new(Timestamp::now());
+
+    write_marker(&backend, &clock, &remote_owner("cli"), &RegistryTimeouts::default(), "cli").unwrap();
+
+    assert!(has_marker(&fixture.registry(), "cli"));
     assert_eq!(fixture.leftovers(), [""; 0]);
 }

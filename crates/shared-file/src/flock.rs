@@ -171,14 +171,21 @@ impl QueueWait<'_> {
     /// Polls the lock on `file`, at intervals that grow up to `max_interval`.
     fn poll_lock(&mut self, mut file: File, max_interval: Duration) -> io::Result<LockWaitOutcome> {
         let mut backoff = Backoff::new(self.timeouts.retry_min, max_interval);
-        while !try_lock(&file)? {
-            if (self.should_stop)() {
-                return Ok(LockWaitOutcome::Cancelled);
-            }
+        let mut is_locked = try_lock(&file)?;
+        if !is_locked && (self.should_stop)() {
+            return Ok(LockWaitOutcome::Cancelled);
+        }
+
+        while !is_locked {
             if self.clock.boottime() >= self.deadline {
                 return Ok(LockWaitOutcome::TimedOut { holder: read_holder(&mut file) });
             }
             backoff.wait(self.clock);
+            // A holder that has just left may have done this updater's work, so that is checked before the lock.
+            if (self.should_stop)() {
+                return Ok(LockWaitOutcome::Cancelled);
+            }
+            is_locked = try_lock(&file)?;
         }
 
         write_holder(&mut file, self.label);

@@ -40,11 +40,13 @@ pub(crate) struct ShareVerifier {
     pub(crate) document: AcceptedDocument,
     registry: Option<Arc<VerifiedRegistry>>,
     record: Option<Arc<VerifiedClusterRecord>>,
+    /// The last result of this verifier. An update that has to wait reads almost the same file several times.
+    earlier: Option<VerifiedRegistry>,
 }
 
 impl ShareVerifier {
     pub(crate) fn verify_registry(&mut self, file: &Registry) -> VerifiedRegistry {
-        let view = file.verified(self.document.content(), self.registry.as_deref());
+        let view = self.verify_with_current_document(file);
         if !view.needs_repair() {
             return view;
         }
@@ -54,7 +56,13 @@ impl ShareVerifier {
         if !has_newer_document {
             return view;
         }
-        file.verified(self.document.content(), self.registry.as_deref())
+        self.verify_with_current_document(file)
+    }
+
+    fn verify_with_current_document(&mut self, file: &Registry) -> VerifiedRegistry {
+        let view =
+            file.verified_after(self.document.content(), self.registry.as_deref(), self.earlier.as_ref());
+        self.earlier.insert(view).clone()
     }
 
     pub(crate) fn verify_record(&mut self, file: &ClusterRecordFile) -> VerifiedClusterRecord {
@@ -114,7 +122,11 @@ impl ShareVerifier {
     /// Adds the verified `registry` to what the node knows, and returns the sum. A concurrent update may know more.
     pub(crate) fn remember_registry(&self, registry: &Registry) -> Registry {
         let mut state = self.share_client.verified_state();
-        let view = Arc::new(registry.verified(self.document.content(), state.registry.as_deref()));
+        let view = Arc::new(registry.verified_after(
+            self.document.content(),
+            state.registry.as_deref(),
+            self.earlier.as_ref(),
+        ));
         state.registry.insert(view).registry.clone()
     }
 
@@ -176,7 +188,7 @@ impl ShareClient {
 
         // A running daemon has everything in memory, and need not wait for the disk thread.
         if let (Some(document), Some(_), Some(_)) = (document.clone(), &registry, &record) {
-            return Ok(ShareVerifier { share_client, backend, document, registry, record });
+            return Ok(ShareVerifier { share_client, backend, document, registry, record, earlier: None });
         }
 
         run_blocking(move || {
@@ -194,7 +206,7 @@ impl ShareClient {
             {
                 record = VerifiedClusterRecord::from_own_copy(&cached, content).map(Arc::new);
             }
-            Ok(ShareVerifier { share_client, backend, document, registry, record })
+            Ok(ShareVerifier { share_client, backend, document, registry, record, earlier: None })
         })
         .await
     }

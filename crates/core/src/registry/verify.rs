@@ -115,9 +115,21 @@ impl Registry {
     /// A new member's entry looks forged under an older document, so read the document after the registry.
     #[must_use]
     pub fn verified(&self, document: &ForestDocument, known: Option<&VerifiedRegistry>) -> VerifiedRegistry {
-        let known = known.filter(|known| {
-            known.forest == document.forest && known.first_instance == document.first_instance
-        });
+        self.verified_after(document, known, None)
+    }
+
+    /// Returns the same as [`Self::verified`], without checking the signatures of the entries in the `earlier` result again.
+    #[must_use]
+    pub fn verified_after(
+        &self,
+        document: &ForestDocument,
+        known: Option<&VerifiedRegistry>,
+        earlier: Option<&VerifiedRegistry>,
+    ) -> VerifiedRegistry {
+        let is_of_forest = |view: &&VerifiedRegistry| {
+            view.forest == document.forest && view.first_instance == document.first_instance
+        };
+        let [known, earlier] = [known, earlier].map(|view| Some(&view.filter(is_of_forest)?.registry));
 
         let view = VerifiedRegistry {
             registry: self.clone(),
@@ -129,10 +141,9 @@ impl Registry {
             forest: document.forest.clone(),
             first_instance: document.first_instance.clone(),
         };
-        let known = known.map(|known| &known.registry);
         let mut verifier = RegistryVerifier { file: self, document, known, entries: Vec::new(), view };
 
-        verifier.collect_entries();
+        verifier.collect_entries(earlier);
         verifier.verify_tombstones();
         verifier.finish()
     }
@@ -197,10 +208,11 @@ impl RegistryVerifier<'_> {
         }
     }
 
-    fn collect_entries(&mut self) {
+    fn collect_entries(&mut self, earlier: Option<&Registry>) {
         let document = self.document;
         let forest = &document.forest;
         let known: Vec<&Value> = self.known.iter().flat_map(|known| known.entry_values(forest)).collect();
+        let earlier: Vec<&Value> = earlier.iter().flat_map(|earlier| earlier.entry_values(forest)).collect();
 
         let mut checked_ids = Vec::new();
         for json in self.file.entry_values(forest) {
@@ -219,7 +231,7 @@ impl RegistryVerifier<'_> {
             let author = match entry.signature() {
                 Some(signature) if may_be_valid => {
                     checked_ids.push(entry.id.clone());
-                    if known.contains(&json) {
+                    if known.contains(&json) || earlier.contains(&json) {
                         document.claimed_author(&signature)
                     } else {
                         document.statement_author(

@@ -134,6 +134,20 @@ fn forged_entries_and_tombstones_are_ignored_reported_and_repaired() {
 }
 
 #[test]
+fn earlier_result_vouches_for_no_changed_entry_and_restores_no_deleted_one() {
+    let forest = SignedForest::new();
+    let good = forest.registry();
+    let forged = edited(&good, |json| json["nodes"]["grove"][1]["ip"] = "fd00::9".into());
+    let files = [good, forged, Registry::empty()];
+
+    for earlier in files.iter().map(|file| forest.read(&[file])) {
+        for file in &files {
+            assert_eq!(file.verified_after(&forest.document, None, Some(&earlier)), forest.read(&[file]));
+        }
+    }
+}
+
+#[test]
 fn unknown_keys_do_not_void_an_entry() {
     let forest = SignedForest::new();
     let file = edited(&forest.registry(), |json| json["nodes"]["grove"][0]["metadata"]["rack"] = "7".into());

@@ -87,3 +87,20 @@ fn flock_queue_of_registry_writers_is_bypassed_for_a_while_after_a_timeout() {
     clock.advance(timeouts.queue_bypass);
     assert!(enqueue(&queue).is_some(), "the queue is used again after the bypass period");
 }
+
+#[test]
+fn waiter_whose_work_the_holder_has_done_does_not_take_the_lock_that_it_has_freed() {
+    let dir = tempfile::tempdir().unwrap();
+    let clock = VirtualClock::new(Timestamp::UNIX_EPOCH);
+    let queue = RegistryUpdateQueue::new(dir.path().join("local"));
+    let enqueue = |should_stop: &mut dyn FnMut() -> bool| {
+        let share = opener(dir.path().join("share"));
+        queue.wait_for_head(share, &clock, &RegistryTimeouts::default(), "me", should_stop)
+    };
+    let mut holder = enqueue(&mut || false);
+
+    // The holder leaves after the first poll, and the second finds the work done.
+    let head = enqueue(&mut || holder.take().is_none());
+
+    assert!(head.is_none());
+}

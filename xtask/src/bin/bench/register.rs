@@ -1,4 +1,4 @@
-//! Compares `forest-agent register` with a typical hand-written script (flock, jq, mv). Each node registers from its
+//! Compares `forest-agent register` with typical hand-written scripts, in shell and in Python. Each node registers from its
 //! own process, in a registry on the local disk.
 
 use std::path::{Path, PathBuf};
@@ -26,21 +26,38 @@ jq --arg id "$2" --arg ip "$3" '.nodes.grove = ((.nodes.grove // []) | map(selec
   [{id: $id, ip: $ip, forest_id: "grove", status: "active"}]' "$1" >"$1.new"
 mv "$1.new" "$1"
 "#;
+/// The same registration as a cloud-init script would make it with Python. It also takes the same arguments.
+const PYTHON_SCRIPT: &str = r#"exec flock "$1.lock" /usr/bin/python3 -c '
+import json, os, sys
+path, node, ip = sys.argv[1:]
+with open(path) as file:
+    registry = json.load(file)
+nodes = [entry for entry in registry["nodes"].get("grove", []) if entry["id"] != node]
+registry["nodes"]["grove"] = nodes + [{"id": node, "ip": ip, "forest_id": "grove", "status": "active"}]
+with open(path + ".new", "w") as file:
+    json.dump(registry, file, indent=2)
+os.replace(path + ".new", path)
+' "$@"
+"#;
+const BASELINES: [(&str, &str); 2] =
+    [("flock, jq and mv", BASELINE_SCRIPT), ("flock and Python", PYTHON_SCRIPT)];
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!(
         "== {NODES} nodes register on a local disk, {CONCURRENCY} at a time ({ROUNDS} alternating rounds)"
     );
     let builds = builds_to_compare();
-    let mut times = vec![Vec::new(); builds.len() + 1];
+    let mut times = vec![Vec::new(); builds.len() + BASELINES.len()];
     for _ in 0..ROUNDS {
         for (build, times) in builds.iter().zip(&mut times) {
             times.push(time_agents(&build.agent_binary())?);
         }
-        times[builds.len()].push(time_scripts()?);
+        for ((_, script), times) in BASELINES.iter().zip(&mut times[builds.len()..]) {
+            times.push(time_scripts(script)?);
+        }
     }
     let names = builds.iter().map(|build| format!("forest-agent register: {}", build.name));
-    for (name, times) in names.chain(["flock, jq and mv from a script".to_owned()]).zip(&mut times) {
+    for (name, times) in names.chain(BASELINES.map(|(name, _)| name.to_owned())).zip(&mut times) {
         print_latency_row(&name, times);
     }
     Ok(())
@@ -55,11 +72,11 @@ fn time_agents(agent: &Path) -> anyhow::Result<Duration> {
     })
 }
 
-/// Returns the time in which all nodes register with the script.
-fn time_scripts() -> anyhow::Result<Duration> {
+/// Returns the time in which all nodes register with `script`.
+fn time_scripts(script: &str) -> anyhow::Result<Duration> {
     time_round(|fixture, node| {
         let mut command = Command::new("sh");
-        command.args(["-c", BASELINE_SCRIPT, "baseline"]).arg(fixture.registry_path());
+        command.args(["-c", script, "baseline"]).arg(fixture.registry_path());
         command.arg(node_id(node)).arg(node_address(node));
         Ok(command)
     })

@@ -113,7 +113,7 @@ pub enum AgentCliSubcommand {
     #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
         /// Maximum time to wait for each stage: moving memory streams, starting the engine, and catching up
-        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
+        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration_or_seconds, default_value = "180s")]
         wait: Duration,
         /// Allow an older server version, if it can read all streams
         #[arg(long)]
@@ -132,7 +132,7 @@ pub enum AgentCliSubcommand {
     #[command(after_help = "Examples:\n  forest-agent promote\n  forest-agent promote --wait 5m")]
     Promote {
         /// Maximum time to wait for NimsForest to run on this node
-        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
+        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration_or_seconds, default_value = "180s")]
         wait: Duration,
         /// Switch over even if the memory streams of the active node cannot be moved
         #[arg(long)]
@@ -162,7 +162,7 @@ pub enum AgentCliSubcommand {
     #[command(after_help = "Examples:\n  forest-agent status\n  forest-agent status --wait 2m")]
     Status {
         /// Wait for all checks to pass; give up after this long without progress (for example 60s or 2m)
-        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration_or_seconds)]
         wait: Option<Duration>,
     },
     /// List the streams of the whole forest and the state of their replicas (/streams)
@@ -244,7 +244,7 @@ pub struct UpgradeArgs {
     #[command(flatten)]
     pub safety: DataSafetyArgs,
     /// Maximum time to wait for each stage: moving memory streams, starting the engine, and catching up
-    #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
+    #[arg(long, value_name = "DURATION", value_parser = time::parse_duration_or_seconds, default_value = "180s")]
     pub wait: Duration,
 }
 
@@ -371,7 +371,7 @@ pub struct RebalanceArgs {
     #[arg(long, value_name = "NODE")]
     pub slow_node: Vec<NodeId>,
     /// Maximum time in which no messages are copied
-    #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "1h")]
+    #[arg(long, value_name = "DURATION", value_parser = time::parse_duration_or_seconds, default_value = "1h")]
     pub wait: Duration,
 }
 

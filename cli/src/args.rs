@@ -89,7 +89,7 @@ pub struct TimeoutArg {
 
 /// Parses a timeout between one second and one hour, such as `60`, `60s` or `2m`.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, CliError> {
-    match time::parse_duration(text)? {
+    match time::parse_duration_or_seconds(text)? {
         timeout if (Duration::from_secs(1)..=Duration::from_hours(1)).contains(&timeout) => Ok(timeout),
         _ => Err(CliError::usage("the timeout must be between 1s and 1h")),
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_basics::time::parse_duration;
 use forest_core::nats::monitor::JetStreamServerLimits;
 use forest_core::rpc::{ApplyDeclarations, ExportDeclarations, PlanDeclarations};
 use forest_core::spec::server_config::ResolvedServerOptions;
@@ -15,7 +16,6 @@ use forest_core::streams::declared::{DeclarationPlan, DeclarationRefusal};
 use forest_host::engine_dir::EngineOwnedDir;
 use forest_jetstream::declared::{self, DeclaredStreams, RehearsalClients};
 use futures::TryFutureExt as _;
-use jiff::SignedDuration;
 use serde_json::{Map, Value};
 use tokio_util::sync::CancellationToken;
 
@@ -67,7 +67,7 @@ pub(super) fn export(
 async fn open(settings: &AgentSettings, spec: &ForestSpec) -> Result<DeclaredStreams, Fault> {
     let nats = connect(settings, Reason::DeclarationFailed).await?;
     let options = Value::from(server_limits(settings, spec));
-    let window = options["duplicate_window"].as_str().and_then(|text| text.parse::<SignedDuration>().ok());
+    let window = options["duplicate_window"].as_str().and_then(|text| parse_duration(text).ok());
     let limits = JetStreamServerLimits {
         max_ack_pending: options["max_ack_pending"].as_i64().unwrap_or_default(),
         max_request_batch: options["max_request_batch"].as_i64().unwrap_or_default(),

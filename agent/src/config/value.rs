@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use forest_basics::address::NodeAddress;
+use forest_basics::time;
 use forest_basics::yaml::{ConfigField, ConfigKeySchema, ConfigProblem};
 use ipnet::IpNet;
-use jiff::SignedDuration;
 use serde::Deserialize;
 use url::Url;
 
@@ -52,9 +52,6 @@ pub(super) fn parse_poll_interval(field: &ConfigField<'_>) -> Result<Duration, C
 
 /// Parses a timeout from 1 s to 1 h, or 0 for no timeout.
 pub(super) fn parse_hang_timeout(field: &ConfigField<'_>) -> Result<Duration, ConfigProblem> {
-    if field.text()? == "0" {
-        return Ok(Duration::ZERO);
-    }
     let timeout = parse_duration(field)?;
     if !timeout.is_zero() && !(Duration::from_secs(1)..=Duration::from_hours(1)).contains(&timeout) {
         return Err(out_of_range(field, "use a value from 1s to 1h, or 0 to disable the timeout"));
@@ -73,12 +70,10 @@ pub(super) fn parse_certificate_lifetime(field: &ConfigField<'_>) -> Result<Dura
 
 fn parse_duration(field: &ConfigField<'_>) -> Result<Duration, ConfigProblem> {
     let text = field.text()?;
-    let invalid = || {
+    time::parse_duration(text).map_err(|_| {
         let remedy = "use a number with a unit, such as 500ms, 5s or 1m";
         field.problem(format!("`{text}` is not a duration"), remedy)
-    };
-    let duration: SignedDuration = text.parse().map_err(|_| invalid())?;
-    Duration::try_from(duration).map_err(|_| invalid())
+    })
 }
 
 fn out_of_range(field: &ConfigField<'_>, remedy: &str) -> ConfigProblem {

@@ -71,7 +71,8 @@ fn parse_percent(text: &str) -> Result<f64, CliError> {
 }
 
 fn parse_seconds(text: &str) -> Result<u32, CliError> {
-    u32::try_from(time::parse_duration(text)?.as_secs()).map_err(|err| CliError::usage(err.to_string()))
+    u32::try_from(time::parse_duration_or_seconds(text)?.as_secs())
+        .map_err(|err| CliError::usage(err.to_string()))
 }
 
 impl GrowForestArgs {

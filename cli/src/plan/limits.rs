@@ -5,6 +5,7 @@
 
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
+use forest_basics::time::parse_duration;
 use forest_core::nats::account::account_of;
 use forest_core::nats::jetstream_config::StoreSizeLimit;
 use forest_core::spec::server_config::{CheckOptionsOutput, ServerConfig};
@@ -244,7 +245,7 @@ fn lowered_limit(current: &ServerConfig, desired: &ServerConfig, key: &str) -> O
         let options = config.resolve().ok()?;
         let limits = options.get("jetstream.limits")?.as_object()?;
         let (_, value) = limits.iter().find(|(name, _)| name.eq_ignore_ascii_case(key))?;
-        let millis = || value.as_str()?.parse::<SignedDuration>().ok()?.as_millis().try_into().ok();
+        let millis = || parse_duration(value.as_str()?).ok()?.as_millis().try_into().ok();
         value.as_u64().or_else(millis).filter(|limit| *limit > 0)
     };
     read(desired).filter(|new| read(current).is_none_or(|old| *new < old))

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
-use forest_basics::time::{Rfc3339Schema, rfc3339};
+use forest_basics::time::{Rfc3339Schema, parse_duration_or_seconds, rfc3339};
+use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 
@@ -80,7 +80,7 @@ pub fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
             text.escape_default()
         ))
     };
-    let duration: SignedDuration = text.parse().map_err(|_| invalid())?;
+    let duration = parse_duration_or_seconds(text.trim_end_matches(" ago")).map_err(|_| invalid())?;
     now.checked_sub(duration).map_err(|_| invalid())
 }
 
@@ -120,6 +120,8 @@ mod tests {
         let now: Timestamp = "2026-11-22T20:00:00Z".parse().unwrap();
         assert_eq!(parse_since("10m", now), Ok("2026-11-22T19:50:00Z".parse().unwrap()));
         assert_eq!(parse_since("2026-11-22T19:50:00Z", now), parse_since("10m", now));
+        assert_eq!(parse_since("2d", now), Ok("2026-11-20T20:00:00Z".parse().unwrap()));
+        assert_eq!(parse_since("10 minutes ago", now), parse_since("600", now));
         assert!(parse_since("yesterday", now).unwrap_err().message.contains("yesterday"));
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::{SignedDuration, Timestamp, Unit};
+use jiff::{Span, SpanRelativeTo, Timestamp, Unit};
 use schemars::JsonSchema;
 
 /// The schema of a string that holds a timestamp. Use it as `#[schemars(with = "Rfc3339Schema")]`.
@@ -33,22 +33,55 @@ pub fn format_duration(seconds: u64) -> String {
     }
 }
 
-/// The longest duration that is accepted, so that adding it to the current time cannot overflow.
-const MAX_DURATION: Duration = Duration::from_hours(100 * 365 * 24);
+/// The longest duration, about 292 years. nats-server counts nanoseconds in a signed number of 64 bits.
+const MAX_DURATION: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
-/// The error of [`parse_duration`], which explains the syntax.
+/// The reason why a text is not a duration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected a number of seconds, or a duration such as 500ms, 60s or 2m")]
-pub struct InvalidDurationError;
+pub enum InvalidDurationError {
+    /// It has another syntax, or is negative.
+    #[error("expected a duration such as 500ms, 60s, 2m or 7d")]
+    Syntax,
+    /// nats-server could not store it.
+    #[error("a duration can be at most 292 years")]
+    TooLong,
+}
 
-/// Parses a command-line duration such as `60s`, `2m` or `500ms`. A bare number means seconds.
+/// Parses a duration such as `500ms`, `1h 30m`, `7d` or `1y`. As in the nats CLI, a month has 30 days and a year 365.
+///
+/// Only `0` needs no unit. In a file, any other bare number could be meant as days, or as the server's nanoseconds.
 ///
 /// # Errors
-/// Fails if the text is not a duration, is negative, or exceeds 100 years.
+/// Fails if the text is not a duration, is negative, or exceeds 292 years.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidDurationError> {
-    let with_unit = || Duration::try_from(text.parse::<SignedDuration>().ok()?).ok();
-    let duration = text.parse().ok().map(Duration::from_secs).or_else(with_unit);
-    duration.filter(|duration| *duration <= MAX_DURATION).ok_or(InvalidDurationError)
+    if text == "0" {
+        return Ok(Duration::ZERO);
+    }
+    let span = text.parse::<Span>().ok().filter(|span| !span.is_negative());
+    let span = span.ok_or(InvalidDurationError::Syntax)?;
+
+    let days = 365 * i64::from(span.get_years()) + 30 * i64::from(span.get_months());
+    let rest = span.years(0).months(0).to_duration(SpanRelativeTo::days_are_24_hours());
+    let rest = rest.map_err(|_| InvalidDurationError::TooLong)?;
+    limit_duration(Duration::from_hours(24 * days.unsigned_abs()) + rest.unsigned_abs())
+}
+
+/// Like [`parse_duration`], for the command line and for headers, where a bare number means seconds.
+///
+/// # Errors
+/// Fails like [`parse_duration`].
+pub fn parse_duration_or_seconds(text: &str) -> Result<Duration, InvalidDurationError> {
+    match text.parse() {
+        Ok(seconds) => limit_duration(Duration::from_secs(seconds)),
+        Err(_) => parse_duration(text),
+    }
+}
+
+fn limit_duration(duration: Duration) -> Result<Duration, InvalidDurationError> {
+    if duration > MAX_DURATION {
+        return Err(InvalidDurationError::TooLong);
+    }
+    Ok(duration)
 }
 
 /// Rounds `time` to whole seconds, so that it is serialized as [`rfc3339`] formats it.
@@ -62,12 +95,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duration_parser_accepts_values_with_units_or_bare_whole_seconds() {
-        for (text, milliseconds) in [("60", 60_000), ("60s", 60_000), ("2m", 120_000), ("1m 500ms", 60_500)] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
+    fn duration_has_units_from_nanoseconds_to_years() {
+        let days = |count: u64| Duration::from_hours(24 * count);
+        for (text, expected) in [
+            ("0", Duration::ZERO),
+            ("123µs", Duration::from_micros(123)),
+            ("1m 500ms", Duration::from_millis(60_500)),
+            ("1.5h", Duration::from_mins(90)),
+            ("8760h0m0s", days(365)),
+            ("PT2M", Duration::from_mins(2)),
+            ("2 days", days(2)),
+            ("2w", days(14)),
+            ("6mo", days(180)),
+            ("1y 1d", days(366)),
+        ] {
+            assert_eq!(parse_duration(text), Ok(expected), "{text}");
+            assert_eq!(parse_duration_or_seconds(text), Ok(expected), "{text}");
         }
-        for invalid in ["", "-1", "-1s", "1.5", "soon", "60 x", "18446744073709551615"] {
-            assert!(parse_duration(invalid).unwrap_err().to_string().contains("60s"), "{invalid}");
+    }
+
+    #[test]
+    fn bare_number_means_seconds_only_where_that_is_asked_for() {
+        assert_eq!(parse_duration_or_seconds("60"), Ok(Duration::from_mins(1)));
+        assert_eq!(parse_duration("60"), Err(InvalidDurationError::Syntax));
+    }
+
+    #[test]
+    fn invalid_duration_is_told_from_one_that_is_too_long() {
+        for text in ["", "-1", "-1s", "-1y", "1.5", "soon", "60 x"] {
+            assert_eq!(parse_duration_or_seconds(text), Err(InvalidDurationError::Syntax), "{text}");
+        }
+        for text in ["293y", "18446744073709551615"] {
+            assert_eq!(parse_duration_or_seconds(text), Err(InvalidDurationError::TooLong), "{text}");
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::sanitize;
 use forest_basics::secret::Secret;
+use forest_basics::time::parse_duration;
 use forest_hetzner::credentials::{CLOUD_API_ENDPOINT, InvalidCredentialsError, STORAGE_API_ENDPOINT};
 use forest_hetzner::storage::StorageBoxClient;
 use forest_hetzner::{HetznerApiCredentials, HetznerApiError, HetznerApiTiming, HetznerClient};
@@ -88,12 +89,7 @@ pub fn timing_from_env(env: &EnvironmentVariables) -> Result<HetznerApiTiming, C
         return Ok(HetznerApiTiming::default());
     };
 
-    let parsed = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
-        (Some(number), _) => number.parse().ok().map(Duration::from_millis),
-        (None, Some(number)) => number.parse().ok().map(Duration::from_secs),
-        (None, None) => None,
-    };
-
+    let parsed = parse_duration(text).ok();
     let valid = parsed.filter(|poll| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(poll));
     valid.map(HetznerApiTiming::from_poll_interval).ok_or_else(|| {
         let message =

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use forest_basics::serde_as_text;
-use jiff::SignedDuration;
+use forest_basics::time::parse_duration;
 use serde::Deserialize;
 
 /// The units of a size, largest first, each with its power of 1000 or 1024.
@@ -114,8 +114,7 @@ impl FromStr for JetStreamSyncPolicy {
         if text == "always" {
             return Ok(Self::Always);
         }
-        let millis =
-            text.parse::<SignedDuration>().ok().and_then(|time| u64::try_from(time.as_millis()).ok());
+        let millis = parse_duration(text).ok().and_then(|time| u64::try_from(time.as_millis()).ok());
         match millis {
             Some(millis @ 100..=3_600_000) => Ok(Self::Interval(Duration::from_millis(millis))),
             _ => Err(ParseJetStreamValueError {

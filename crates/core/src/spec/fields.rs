@@ -239,7 +239,7 @@ impl FieldKind {
                 bytes.ok_or_else(|| field.problem("is not a valid size", remedy))?.into()
             }
             Self::Duration => {
-                let remedy = "use a number with a unit, such as 30s or 7d";
+                let remedy = "use a number with a unit, such as 30s, 7d or 1y, of at most 292 years";
                 let nanos = parse_nanos(field.text()?);
                 nanos.ok_or_else(|| field.problem("is not a valid duration", remedy))?.into()
             }

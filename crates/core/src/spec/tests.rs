@@ -37,6 +37,11 @@ monitoring_from: []",
 }
 
 #[test]
+fn year_has_365_days() {
+    assert_eq!(parse("streams: { A: { max_age: 1y } }"), parse("streams: { A: { max_age: 365d } }"));
+}
+
+#[test]
 fn spec_error_has_a_line_a_column_and_a_suggestion() {
     for (keys, expected) in [
         ("node: 3", ":2:1: node: unknown key; did you mean `nodes`?"),

@@ -1,6 +1,6 @@
 //! The spelling of durations, sizes and other values in a spec.
 
-use jiff::{Span, SpanRelativeTo};
+use forest_basics::time::parse_duration;
 use serde_json::Value;
 
 use crate::nats::jetstream_config::parse_size;
@@ -25,11 +25,7 @@ pub(super) fn parse_bytes(text: &str) -> Option<i64> {
 }
 
 pub(super) fn parse_nanos(text: &str) -> Option<i64> {
-    if text == "0" {
-        return Some(0);
-    }
-    let duration = text.parse::<Span>().ok()?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
-    duration.as_nanos().try_into().ok().filter(|nanos| *nanos >= 0)
+    parse_duration(text).ok()?.as_nanos().try_into().ok()
 }
 
 /// Writes `number` in the largest of `units` that divides it, or as it is.

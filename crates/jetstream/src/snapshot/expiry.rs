@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forest_basics::time::parse_duration;
+use forest_basics::time::parse_duration_or_seconds;
 use forest_core::nats::monitor::StreamConfig;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ impl MessageTtl {
         if text.eq_ignore_ascii_case("never") {
             return Some(Self::Never);
         }
-        match parse_duration(text) {
+        match parse_duration_or_seconds(text) {
             Ok(Duration::ZERO) => None,
             // The server stores only a TTL that it understands, so one in a rare notation may have ended at any time.
             result => Some(Self::After(result.unwrap_or_default())),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::SignedDuration;
+use forest_basics::time::parse_duration;
 use serde::Deserialize;
 
 /// The `/varz` response: general server information.
@@ -268,7 +268,7 @@ impl RoutezEntry {
     /// Returns the route's round-trip time, or `None` if it has not been measured yet.
     #[must_use]
     pub fn round_trip(&self) -> Option<Duration> {
-        self.rtt.parse::<SignedDuration>().ok()?.try_into().ok()
+        parse_duration(&self.rtt).ok()
     }
 }
 

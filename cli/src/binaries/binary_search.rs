@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use forest_basics::reason::Reason;
 use forest_core::nats::quirks::has_known_data_losses;
 
+use crate::binaries::engine_binary::read_binary;
 use crate::binaries::{elf, server_version};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
@@ -68,7 +69,7 @@ pub(crate) fn search_binary(
     let mut rejected = Vec::new();
     let mut unsupported = None;
     for path in candidate_paths(name, architecture, env) {
-        let contents = std::fs::read(&path).map_err(|err| CliError::local_io("read", &path, &err))?;
+        let contents = read_binary(&path)?;
         match elf::parse_requirements(&contents) {
             Ok(requirements) if requirements.architecture.name() == architecture => {
                 match server_version::require_supported_contents(&path.display().to_string(), &contents) {
@@ -131,7 +132,7 @@ pub(crate) async fn search_safe_server(
             // The caller reports a binary that prints no version.
             !server_version::query_binary_version(&path).await.is_some_and(has_known_data_losses)
         } else {
-            std::fs::read(&path).is_ok_and(|contents| {
+            read_binary(&path).is_ok_and(|contents| {
                 elf::parse_requirements(&contents)
                     .is_ok_and(|found| found.architecture.name() == architecture)
                     && !server_version::has_known_data_losses_in(&contents)

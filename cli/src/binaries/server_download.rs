@@ -7,6 +7,7 @@ use forest_basics::version::NatsVersion;
 use url::Url;
 
 use crate::binaries::download::NETWORK_TIMEOUT;
+use crate::binaries::engine_binary::read_binary;
 use crate::binaries::nats_release::{
     self, BASE_URL_VARIABLE, NatsReleaseDownloadError, NatsServerReleaseArchive,
 };
@@ -129,7 +130,7 @@ async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result
     {
         return Ok(version.require_supported(source)?);
     }
-    let contents = std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))?;
+    let contents = read_binary(path)?;
     let matches_architecture = elf::parse_requirements(&contents)
         .is_ok_and(|requirements| requirements.architecture.name() == architecture);
     if !matches_architecture || !elf::is_complete(&contents) {

@@ -12,7 +12,7 @@ use forest_core::registry::Registry;
 use forest_core::streams::StreamInventory;
 
 use super::server_version::{print_version, query_binary_version, require_supported_contents};
-use crate::binaries::engine_binary::StandbyServerRequirement;
+use crate::binaries::engine_binary::{StandbyServerRequirement, read_binary};
 use crate::error::CliError;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 
@@ -26,7 +26,7 @@ type NodeVersions = BTreeMap<NodeId, NatsVersion>;
 /// # Errors
 /// `engine_unsupported` if the binary is too old, and `local_state` if it cannot be read.
 pub fn require_supported_file(path: &Path) -> Result<(), CliError> {
-    let contents = std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))?;
+    let contents = read_binary(path)?;
     require_supported_contents(&path.display().to_string(), &contents)
 }
 
@@ -43,7 +43,7 @@ pub(crate) async fn node_server_version(path: &Path) -> Option<NatsVersion> {
 
 /// Returns the version in the Go build information of a nats-server, without running it.
 pub(crate) fn recorded_version(path: &Path) -> Option<NatsVersion> {
-    NatsVersion::from_go_build_info(std::fs::read(path).ok()?.as_slice()).ok()?
+    NatsVersion::from_go_build_info(read_binary(path).ok()?.as_slice()).ok()?
 }
 
 /// Checks that a new node may run this nats-server alongside the existing nodes. An older version could lose replicated

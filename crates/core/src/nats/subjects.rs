@@ -1,5 +1,7 @@
 //! Compares NATS subjects.
 
+use std::collections::{BTreeMap, HashMap};
+
 /// Returns whether some subject matches both `one` and `other`, each of which may have wildcards.
 #[must_use]
 pub fn subjects_overlap(one: &str, other: &str) -> bool {
@@ -12,6 +14,42 @@ pub fn subjects_overlap(one: &str, other: &str) -> bool {
             _ => return false,
         }
     }
+}
+
+/// Returns the indexes of the first of `subjects` that overlaps with an earlier one, and of that earlier one.
+///
+/// A spec can have thousands of subjects, but they have their wildcards in only a few arrangements. Given two arrangements,
+/// subjects overlap if they agree wherever both have a literal token, which a hash table finds without trying all pairs.
+#[must_use]
+pub fn find_overlap(subjects: &[&str]) -> Option<(usize, usize)> {
+    const LITERAL: &str = "x";
+
+    let mut by_shape = BTreeMap::<String, Vec<usize>>::new();
+    for (index, subject) in subjects.iter().enumerate() {
+        let tokens = subject.split('.').map(|token| if matches!(token, "*" | ">") { token } else { LITERAL });
+        by_shape.entry(Vec::from_iter(tokens).join(".")).or_default().push(index);
+    }
+
+    let mut first: Option<(usize, usize)> = None;
+    for (shape, indexes) in &by_shape {
+        for (other_shape, others) in by_shape.iter().filter(|(other, _)| subjects_overlap(shape, other)) {
+            let shared_literals = |index: usize| -> Vec<&str> {
+                let kinds = shape.split('.').zip(other_shape.split('.'));
+                let tokens = subjects[index].split('.').zip(kinds);
+                tokens.filter(|(_, kinds)| *kinds == (LITERAL, LITERAL)).map(|(token, _)| token).collect()
+            };
+
+            // In reverse, so that the lowest index stays.
+            let earliest: HashMap<_, _> =
+                others.iter().rev().map(|&other| (shared_literals(other), other)).collect();
+            let found = indexes.iter().find_map(|&index| {
+                let other = *earliest.get(&shared_literals(index))?;
+                (other < index).then_some((index, other))
+            });
+            first = first.into_iter().chain(found).min();
+        }
+    }
+    first
 }
 
 /// Returns whether every subject that matches `inner` also matches `outer`.
@@ -36,7 +74,28 @@ pub fn all_covered(inner: &[&str], outer: &[&str]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn search_for_an_overlap_agrees_with_a_comparison_of_all_pairs(
+            subjects in prop::collection::vec(r"([abcx*]\.){0,3}[abcx*>]", 0..8)
+        ) {
+            let subjects = Vec::from_iter(subjects.iter().map(String::as_str));
+            let mut pairs = (0..subjects.len()).flat_map(|later| (0..later).map(move |earlier| (later, earlier)));
+            let expected = pairs.find(|&(later, earlier)| subjects_overlap(subjects[later], subjects[earlier]));
+            prop_assert_eq!(find_overlap(&subjects), expected);
+        }
+    }
+
+    #[test]
+    fn overlap_is_found_among_60_000_subjects() {
+        let subjects = Vec::from_iter((0..30_000).flat_map(|n| [format!("a{n}.new"), format!("*.b{n}")]));
+        let subjects = Vec::from_iter(subjects.iter().map(String::as_str).chain(["*.new"]));
+        assert_eq!(find_overlap(&subjects), Some((60_000, 0)));
+    }
 
     #[test]
     fn wildcards_overlap_in_either_direction_and_need_at_least_one_token() {

@@ -204,8 +204,9 @@ impl AccountSpec {
     pub(super) fn read(section: &ConfigField<'_>) -> Result<Self, ConfigProblem> {
         section.check_names::<NatsUserName>("users")?;
         let mut account: Self = section.decode()?;
+        let sections = BTreeMap::from_iter(section.at("users").pairs()?);
         for (name, user) in &account.users {
-            user.validate(&section.at("users").at(name.as_str()))?;
+            user.validate(&sections[name.as_str()])?;
         }
         for kind in StreamKind::ALL {
             *account.declarations_mut(kind) = kind.parse(section)?;

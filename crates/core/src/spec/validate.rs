@@ -11,7 +11,7 @@ use super::accounts::SHARING_KINDS;
 use super::{ClientProtocol, FieldValues, ForestSpec, MAX_NODES, MachineProviderKind, account_key};
 use crate::nats::account::DEFAULT_ACCOUNT;
 use crate::nats::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
-use crate::nats::subjects::{subject_covers, subjects_overlap};
+use crate::nats::subjects::{find_overlap, subject_covers};
 
 /// Returns the first contradiction in `spec`, at the position that its key has in the file's `root` mapping.
 pub(super) fn check_combinations(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
@@ -71,7 +71,7 @@ fn check_users(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigPr
 
 fn check_streams(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {
     let mut keys_by_stream = BTreeMap::new();
-    let mut stored: Vec<(&str, String, String)> = Vec::new();
+    let mut stored_by_account = BTreeMap::<_, Vec<_>>::new();
     for stream in spec.declared_streams() {
         let key = stream.key();
         if let Some(other) = keys_by_stream.insert(stream.stream_name(), key.clone()) {
@@ -82,19 +82,17 @@ fn check_streams(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), Config
             ));
         }
 
-        for subject in stream.subjects() {
-            let mut others = stored.iter();
-            if let Some((_, theirs, other)) = others
-                .find(|(account, theirs, _)| *account == stream.account && subjects_overlap(&subject, theirs))
-            {
-                let message = format!("has the subject {subject}, which overlaps with {theirs} of {other}");
-                return Err(root.problem_at(
-                    &key,
-                    message,
-                    "give each subject to only one stream of an account",
-                ));
-            }
-            stored.push((stream.account, subject, key.clone()));
+        let stored = stream.subjects().into_iter().map(|subject| (subject, key.clone()));
+        stored_by_account.entry(stream.account).or_default().extend(stored);
+    }
+
+    for stored in stored_by_account.values() {
+        let subjects = Vec::from_iter(stored.iter().map(|(subject, _)| subject.as_str()));
+        if let Some((later, earlier)) = find_overlap(&subjects) {
+            let (subject, key) = &stored[later];
+            let (theirs, other) = &stored[earlier];
+            let message = format!("has the subject {subject}, which overlaps with {theirs} of {other}");
+            return Err(root.problem_at(key, message, "give each subject to only one stream of an account"));
         }
     }
     Ok(())

@@ -10,6 +10,7 @@ use forest_basics::yaml::to_yaml;
 use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::ExportDeclarations;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::ForestSpec;
 use forest_core::spec::engine_files::EngineFiles;
 
 use crate::error::CliError;
@@ -20,6 +21,7 @@ use crate::observe::state::ObservedForest;
 use crate::plan::declarations::remaining_nodes;
 use crate::plan::members;
 use crate::record::deployment;
+use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::{CliCommandResult, CommandResult, Ui};
 
@@ -78,16 +80,23 @@ impl ExportSpecArgs {
             spec.engine.files = files.iter().map(|(path, _)| Path::new(FILES_DIR).join(path)).collect();
         }
 
-        let text = to_yaml(&spec).map_err(|err| {
-            let message = format!("failed to write the spec as YAML: {err}");
-            CliError::new(Reason::ConfigInvalid, message).with_next("use --json")
-        })?;
+        let text = format_spec(&spec)?;
         let output = match &self.dir {
             Some(dir) => write_export(dir, spec.name.as_str(), &text, files)?,
             None => text + &list_as_comments(spec.name.as_str(), files),
         };
         Ok(CliCommandResult::new(&spec, output.trim_end()).verbatim())
     }
+}
+
+/// Returns `spec` as YAML without any character that printing would replace.
+fn format_spec(spec: &ForestSpec) -> Result<String, CliError> {
+    let text = to_yaml(spec).map_err(|err| {
+        let message = format!("failed to write the spec as YAML: {err}");
+        CliError::new(Reason::ConfigInvalid, message).with_next("use --json")
+    })?;
+    // A value with such a character is in double quotes, where YAML has the escapes of JSON.
+    Ok(sanitize::json(&text).into_owned())
 }
 
 /// Returns the operators' keys under the names that the stored spec gives them, or else under a part of the key. A sole
@@ -132,4 +141,35 @@ fn list_as_comments(forest: &str, files: &EngineFiles) -> String {
         vec![format!("# The forest keeps these files, which `morpheus export {forest} --dir DIR` writes:")];
     lines.extend(files.iter().map(|(path, text)| format!("#   {}  {path}", Sha256::digest(text))));
     lines.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn printed_spec_is_read_again_with_the_same_descriptions_and_metadata() {
+        let odd = [
+            "one\ntwo\n\n",
+            "a\tb\r\n",
+            " padded ",
+            "a: b # c",
+            "\u{1b}[31mred",
+            "שלום\u{200f}",
+            "a\u{2028}b\u{85}",
+        ];
+        let typed = ["null", "~", "True", "no", "007", "1e3", "0x1F", ".inf", "-", "*a", "'\"\\"];
+        for text in odd.into_iter().chain(typed) {
+            let metadata = json!({"a.b/c": text, "empty": "", "long": "x".repeat(5000)});
+            let stored =
+                json!({"name": "grove", "streams": {"A": {"description": text, "metadata": metadata}}});
+            let spec: ForestSpec = serde_json::from_value(stored).unwrap();
+
+            let yaml = format_spec(&spec).unwrap();
+
+            assert_eq!(ForestSpec::parse(&sanitize::text(yaml.trim_end())), Ok(spec), "{text:?}");
+        }
+    }
 }

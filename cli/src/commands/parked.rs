@@ -72,6 +72,7 @@ impl ParkedCommand {
         let table = |rows: Vec<[String; 4]>| {
             Table::new(&ParkedEvent::TABLE_HEADERS, rows.into_iter().map(Vec::from)).render()
         };
-        Ok(CliCommandResult::new(&output, output.describe(action, table)))
+        let result = CliCommandResult::new(&output, output.describe(action, table));
+        Ok(if action == ParkedAction::Show { result.verbatim() } else { result })
     }
 }

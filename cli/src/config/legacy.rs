@@ -156,7 +156,7 @@ fn has_value(node: &YamlNode) -> bool {
         YamlValue::Map(entries) => entries.iter().any(|(_, value)| has_value(value)),
         YamlValue::List(items) => !items.is_empty(),
         YamlValue::Empty => false,
-        YamlValue::Text(_) | YamlValue::Pem(_) | YamlValue::RejectedScalar => true,
+        YamlValue::Text(_) | YamlValue::FreeText(_) => true,
     }
 }
 

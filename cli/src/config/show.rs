@@ -40,6 +40,6 @@ fn node_text(node: &YamlNode) -> Option<String> {
             let items: Vec<String> = items.iter().filter_map(node_text).collect();
             Some(format!("[{}]", items.join(", ")))
         }
-        YamlValue::Empty | YamlValue::Pem(_) | YamlValue::RejectedScalar | YamlValue::Map(_) => None,
+        YamlValue::Empty | YamlValue::FreeText(_) | YamlValue::Map(_) => None,
     }
 }

@@ -51,7 +51,7 @@ pub struct CliCommandResult {
     pub error: Option<CliError>,
     /// Whether to print JSON even if it was not requested.
     always_json: bool,
-    /// Whether the text is a file or a value, which must not be wrapped.
+    /// Whether the text is a file or a value, which must be neither wrapped nor taken for a message.
     is_verbatim: bool,
     /// The exit code of a program that ran for the operator, with which morpheus exits too.
     child_exit_code: Option<u8>,
@@ -78,7 +78,7 @@ impl CliCommandResult {
         Self { error, ..self }
     }
 
-    /// Keeps the lines of the text as they are, however narrow the terminal is.
+    /// Keeps the text and the JSON as they are, however narrow the terminal is and whichever commands they contain.
     pub fn verbatim(self) -> Self {
         Self { is_verbatim: true, ..self }
     }
@@ -194,7 +194,15 @@ impl Ui {
         self.verbose || self.is_machine_readable()
     }
 
-    /// Serializes a value as indented JSON.
+    /// Returns the JSON of a command's result.
+    fn render_json(&self, output: &CliCommandResult) -> String {
+        if output.is_verbatim {
+            return sanitize::json(&format!("{:#}", output.json)).into_owned();
+        }
+        self.serialize(&output.json)
+    }
+
+    /// Serializes a value as indented JSON, with its messages adapted.
     fn serialize(&self, value: &Value) -> String {
         let mut value = value.clone();
         self.suggestions().adapt_json(&mut value);
@@ -334,8 +342,10 @@ impl Ui {
 
     /// Returns the text of a command's result, wrapped and coloured for stdout.
     fn render_text(&self, output: &CliCommandResult) -> String {
-        let text = self.prepare_text(&output.text);
-        let text = if output.is_verbatim { text } else { wrap::fit_to(io::stdout(), text) };
+        if output.is_verbatim {
+            return sanitize::text(&output.text).into_owned();
+        }
+        let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
         if self.stdout_has_colour { colour::colourize_statuses(&text) } else { text }
     }
 
@@ -357,7 +367,7 @@ impl Ui {
             // The output has already been streamed.
             Ok(StdoutState::Open)
         } else if self.is_machine_readable() || output.always_json {
-            print_stdout(&self.serialize(&output.json))
+            print_stdout(&self.render_json(output))
         } else {
             let text = self.render_text(output);
             let write_result = if text.is_empty() { Ok(StdoutState::Open) } else { print_stdout(&text) };
@@ -456,4 +466,24 @@ pub(crate) fn print_stderr(text: &str, terminator: &str) {
         warnings::highlight(&wrap::fit_to(io::stderr(), sanitize::text(text).into_owned()))
     );
     let _ = stderr.flush();
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn commands_in_a_verbatim_result_are_not_adapted() {
+        const TEXT: &str = "see `morpheus status FOREST`";
+        let ui = Ui::non_interactive();
+        ui.set_forest("grove");
+        let message = CliCommandResult::new(&json!({"message": TEXT}), TEXT);
+        let file = message.clone().verbatim();
+
+        assert!(ui.render_json(&message).contains("status grove"));
+        assert!(ui.render_json(&file).contains(TEXT));
+        assert_eq!(ui.render_text(&file), TEXT);
+    }
 }

@@ -184,8 +184,9 @@ impl<'a> ConfigField<'a> {
     /// Converts `text` to the type in the schema. A value that may have several types stays text.
     fn scalar(&self, text: &str) -> Result<Value, ConfigProblem> {
         match json_type(self.schema) {
-            "boolean" => (text.parse().map(Value::Bool))
-                .map_err(|_| self.problem("is neither true nor false", "write true or false")),
+            "boolean" => raw::parse_bool(text)
+                .map(Value::Bool)
+                .ok_or_else(|| self.problem("is neither true nor false", "write true or false")),
             "integer" => {
                 let min = self.schema["minimum"].as_i64().unwrap_or(i64::MIN);
                 let max = self.schema["maximum"].as_i64().unwrap_or(i64::MAX);

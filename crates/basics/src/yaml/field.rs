@@ -71,15 +71,22 @@ impl<'a> ConfigField<'a> {
         ConfigProblem { key: join(&self.path, key), ..self.at(key).problem(message, remedy) }
     }
 
-    /// Returns the value, or else its default, as a non-empty string. Only PEM text may have several lines.
+    /// Returns the value, or else its default, as a non-empty line. A key whose schema has `x-max-bytes` takes any text of
+    /// up to that length instead.
     ///
     /// # Errors
-    /// Returns [`ConfigProblem`] if the value is empty or not a plain scalar.
+    /// Returns [`ConfigProblem`] if the value is empty, too long or not a plain scalar.
     pub fn text(&self) -> Result<&'a str, ConfigProblem> {
-        if let Some(YamlValue::Pem(text)) = self.value()
-            && self.schema["x-type"] == "PEM text"
-        {
-            return Ok(text);
+        if let Some(YamlValue::Text(text) | YamlValue::FreeText(text)) = self.value() {
+            let own_limit = self.schema["x-max-bytes"].as_u64();
+            let limit = own_limit.unwrap_or(raw::MAX_SCALAR_BYTES as u64);
+            if text.len() as u64 > limit {
+                let message = format!("has {} bytes, which exceeds the limit of {limit}", text.len());
+                return Err(self.problem(message, "shorten it"));
+            }
+            if own_limit.is_some() {
+                return Ok(text);
+            }
         }
 
         match self.node.map_or(self.schema["default"].as_str(), YamlNode::text) {
@@ -198,7 +205,7 @@ impl<'a> ConfigField<'a> {
             None | Some(YamlValue::Empty) => {
                 return self.problem("has no value", "set one, or remove the key");
             }
-            Some(YamlValue::RejectedScalar | YamlValue::Pem(_)) => {
+            Some(YamlValue::FreeText(_)) => {
                 let remedy = "write it on one line, without control characters";
                 return self.problem("is not plain text on one line", remedy);
             }

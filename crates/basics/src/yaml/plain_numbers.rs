@@ -2,6 +2,9 @@
 
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
+use serde_saphyr::DoubleQuoted;
+
+use crate::sanitize;
 
 /// Serializes a JSON object in a form that every serializer understands.
 ///
@@ -22,6 +25,10 @@ struct PlainNumberJsonSerializer<'a>(&'a Value);
 impl Serialize for PlainNumberJsonSerializer<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
+            // Only this style has escapes, with which any text stays on one line and is safe for a terminal.
+            Value::String(text) if text.contains('\n') || sanitize::text(text) != text.as_str() => {
+                DoubleQuoted(text).serialize(serializer)
+            }
             Value::Null | Value::Bool(_) | Value::String(_) => self.0.serialize(serializer),
             Value::Array(values) => serializer.collect_seq(values.iter().map(PlainNumberJsonSerializer)),
             Value::Object(values) => serialize_with_plain_numbers(values, serializer),

@@ -1,7 +1,7 @@
 //! Parses YAML into an unvalidated tree of strings with their positions.
 //!
 //! Scalars keep their spelling, so `forest_id: 007` is the id `007` and not the number seven. Multi-line scalars are
-//! discarded, so that anything an error quotes comes from one line. Anchors and aliases are rejected for the same
+//! kept apart, so that anything an error quotes comes from one line. Anchors and aliases are rejected for the same
 //! reason: they would copy text from one line to another.
 
 use std::fmt;
@@ -14,9 +14,7 @@ use serde_saphyr::{Error, Location, Spanned};
 use super::error::{ConfigProblem, YamlLineAndColumn};
 
 /// Maximum length of a YAML scalar in bytes, equal to the limit for a path.
-const MAX_SCALAR_BYTES: usize = 4096;
-/// Maximum length of a list of PEM certificates in bytes, which is enough for eight RSA roots.
-const MAX_PEM_BYTES: usize = 16 << 10;
+pub(super) const MAX_SCALAR_BYTES: usize = 4096;
 
 /// Maximum number of values, lists and mappings in a YAML file. Real files have a few dozen, and each takes a hundred
 /// times as much memory as its text.
@@ -41,10 +39,9 @@ pub enum YamlValue {
     Empty,
     /// A YAML scalar as written, with quoting resolved.
     Text(String),
-    /// A YAML scalar of several lines that begins with a PEM certificate. Only a key of the type `PEM text` accepts it.
-    Pem(String),
-    /// Any other YAML scalar that spans several lines, contains control characters or is too long. Its text is discarded.
-    RejectedScalar,
+    /// A YAML scalar that spans several lines, contains control characters or is long. Only a key whose schema has
+    /// `x-max-bytes` accepts it, and no error quotes it.
+    FreeText(String),
     /// A YAML list.
     List(Vec<YamlNode>),
     /// A YAML mapping with unique keys, in file order.
@@ -58,6 +55,16 @@ pub struct YamlKey {
     pub position: YamlLineAndColumn,
     /// The YAML key's text.
     pub name: String,
+}
+
+/// Parses one of YAML's spellings of `true` and `false`.
+#[must_use]
+pub fn parse_bool(text: &str) -> Option<bool> {
+    match text {
+        "true" | "True" | "TRUE" => Some(true),
+        "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
 }
 
 /// Parses one YAML document.
@@ -75,7 +82,7 @@ pub fn parse(text: &str) -> Result<YamlNode, ConfigProblem> {
 pub fn parse_with_limit(text: &str, max_nodes: usize) -> Result<YamlNode, ConfigProblem> {
     serde_saphyr::from_str_with_options::<Spanned<ParsedYaml>>(text, parser_options(max_nodes))
         .map(|yaml| YamlNode::new(yaml, text))
-        .map_err(|err| to_problem(&err, text))
+        .map_err(|err| to_problem(&err, text, max_nodes))
 }
 
 fn parser_options(max_nodes: usize) -> Options {
@@ -124,11 +131,14 @@ impl YamlNode {
     fn new(yaml: Spanned<ParsedYaml>, source: &str) -> Self {
         let kind = match yaml.value {
             ParsedYaml::Null => YamlValue::Empty,
-            ParsedYaml::Text(text) if is_pem(&text) => YamlValue::Pem(text),
-            ParsedYaml::Text(text) => validate_scalar(source_text(&yaml.referenced, source).map(|_| text)),
-            ParsedYaml::NumberOrBool => {
-                validate_scalar(source_text(&yaml.referenced, source).map(str::to_owned))
+            ParsedYaml::Text(text) if source_text(&yaml.referenced, source).is_none() => {
+                YamlValue::FreeText(text)
             }
+            ParsedYaml::Text(text) => classify_scalar(text),
+            ParsedYaml::NumberOrBool => match source_text(&yaml.referenced, source) {
+                Some(text) => classify_scalar(text.to_owned()),
+                None => YamlValue::Empty,
+            },
             ParsedYaml::List(items) => {
                 YamlValue::List(items.into_iter().map(|item| Self::new(item, source)).collect())
             }
@@ -161,19 +171,11 @@ fn source_text<'a>(location: &Location, source: &'a str) -> Option<&'a str> {
     source.get(start..end).filter(|text| !text.contains(['\n', '\r']))
 }
 
-fn is_pem(text: &str) -> bool {
-    text.starts_with("-----BEGIN CERTIFICATE-----\n")
-        && text.len() <= MAX_PEM_BYTES
-        && text.chars().all(|character| character == '\n' || !character.is_control())
-}
-
-fn validate_scalar(text: Option<String>) -> YamlValue {
-    match text {
-        Some(text) if text.len() <= MAX_SCALAR_BYTES && !text.chars().any(char::is_control) => {
-            YamlValue::Text(text)
-        }
-        _ => YamlValue::RejectedScalar,
+fn classify_scalar(text: String) -> YamlValue {
+    if text.len() > MAX_SCALAR_BYTES || text.contains(char::is_control) {
+        return YamlValue::FreeText(text);
     }
+    YamlValue::Text(text)
 }
 
 fn to_position(location: Location) -> YamlLineAndColumn {
@@ -182,7 +184,7 @@ fn to_position(location: Location) -> YamlLineAndColumn {
 
 /// Converts a YAML parser error to a configuration problem. The parser's own message is used only if it is fixed text
 /// that cannot quote the file.
-fn to_problem(err: &Error, source: &str) -> ConfigProblem {
+fn to_problem(err: &Error, source: &str, max_nodes: usize) -> ConfigProblem {
     let position = err.location().map_or(YamlLineAndColumn::START, to_position);
     let (message, remedy) = match err {
         Error::DuplicateMappingKey { key, .. } => {
@@ -201,6 +203,14 @@ fn to_problem(err: &Error, source: &str) -> ConfigProblem {
         | Error::UnknownAnchor { .. } => (
             "anchors (&) and aliases (*) are not supported".to_owned(),
             "write the value out, or put it in quotes",
+        ),
+        Error::Budget { breach: BudgetBreach::Nodes { .. } | BudgetBreach::Events { .. }, .. } => (
+            format!("the file exceeds the limit of {max_nodes} keys, values, lists and mappings"),
+            "remove some of them",
+        ),
+        Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => (
+            format!("the nesting exceeds the limit of {MAX_NESTING_DEPTH} levels"),
+            "check the indentation and the brackets",
         ),
         Error::MultipleDocuments { .. } => {
             ("multiple YAML documents".to_owned(), "keep only one YAML document")

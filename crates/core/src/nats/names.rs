@@ -58,10 +58,14 @@ impl FromStr for NatsSubject {
     type Err = InvalidUserField;
 
     fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        if text.len() > MAX_SUBJECT_LEN {
+            return Err(InvalidUserField("a subject can have at most 256 bytes"));
+        }
+
         let tokens: Vec<_> = text.split('.').collect();
         let is_token =
             |token: &str| !token.is_empty() && token.chars().all(|c| !c.is_whitespace() && !c.is_control());
-        let is_valid = text.len() <= MAX_SUBJECT_LEN && tokens.iter().all(|token| is_token(token));
+        let is_valid = tokens.iter().all(|token| is_token(token));
         let is_wildcard_last =
             tokens.iter().position(|token| *token == ">").is_none_or(|index| index + 1 == tokens.len());
         if !is_valid || !is_wildcard_last {

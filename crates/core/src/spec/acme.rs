@@ -20,6 +20,8 @@ pub const MAX_ACME_NODES: usize = 50;
 /// Maximum number of host names. A certificate of the profile `shortlived` has up to 25 identifiers, of which the node's
 /// addresses take two.
 const MAX_HOSTNAMES: usize = 23;
+/// Maximum length of `roots` in bytes, which is enough for eight RSA roots.
+const MAX_ROOTS_BYTES: usize = 16 << 10;
 /// The top-level domains that private networks commonly use. No public CA issues certificates for them.
 const PRIVATE_TOP_LEVEL_DOMAINS: [&str; 7] =
     ["arpa", "home", "internal", "lan", "local", "localhost", "test"];
@@ -42,7 +44,7 @@ pub struct AcmeSpec {
     pub directory: Option<String>,
     /// Root certificates to trust besides the operating system's, for the directory and for the issued certificates.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(extend("x-type" = "PEM text"))]
+    #[schemars(extend("x-type" = "PEM text", "x-max-bytes" = MAX_ROOTS_BYTES))]
     pub roots: Option<String>,
 }
 
@@ -92,8 +94,9 @@ fn is_https_url(text: &str) -> bool {
 
 /// Returns whether `text` has certificates and no other PEM block, because the spec is not secret.
 fn has_only_certificates(text: &str) -> bool {
-    let mut blocks = text.lines().filter(|line| line.contains("-----BEGIN")).peekable();
-    blocks.peek().is_some() && blocks.all(|line| line == "-----BEGIN CERTIFICATE-----")
+    let mut blocks = text.lines().filter(|line| line.contains("-----BEGIN"));
+    text.starts_with("-----BEGIN CERTIFICATE-----\n")
+        && blocks.all(|line| line == "-----BEGIN CERTIFICATE-----")
 }
 
 fn check_challenge_port_is_free(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigProblem> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use forest_basics::yaml::{ConfigField, ConfigProblem};
+use forest_basics::yaml::{ConfigField, ConfigProblem, raw};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -149,10 +149,11 @@ impl TryFrom<Value> for ListenerSetting {
 
     fn try_from(value: Value) -> Result<Self, Self::Error> {
         // The value is text in a file, and a boolean or a number in the signed document.
-        match format_value(&value).as_str() {
-            "false" => Ok(Self::Disabled),
-            "true" => Ok(Self::DefaultPort),
-            port => port.parse().map(Self::Port).map_err(|_| InvalidSpecValue(UNUSABLE_PORT)),
+        let text = format_value(&value);
+        match raw::parse_bool(&text) {
+            Some(false) => Ok(Self::Disabled),
+            Some(true) => Ok(Self::DefaultPort),
+            None => text.parse().map(Self::Port).map_err(|_| InvalidSpecValue(UNUSABLE_PORT)),
         }
     }
 }

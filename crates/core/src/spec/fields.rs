@@ -23,6 +23,10 @@ use crate::nats::names::NatsSubject;
 
 /// The prefixes of the metadata keys that the server and the agents maintain.
 const RESERVED_METADATA_PREFIXES: [&str; 2] = ["_nats.", "forest."];
+/// The server's limit for a description.
+const MAX_DESCRIPTION_BYTES: usize = 4096;
+/// The server's limit for all metadata of an object.
+const MAX_METADATA_BYTES: usize = 128 << 10;
 
 /// One field of a kind of object.
 #[derive(Debug, Clone, Copy)]
@@ -44,6 +48,8 @@ pub struct Field {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum FieldKind {
     Text,
+    /// Text for people, which may have several lines.
+    Description,
     Subject,
     Flag,
     /// One of these words. The first is the default.
@@ -231,7 +237,12 @@ impl FieldKind {
     /// Reads a value of the spec, and returns it as the server has it.
     fn parse(self, field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
         Ok(match self {
-            Self::Text | Self::Flag | Self::Choice(_) | Self::Integer(..) | Self::Limit => field.decode()?,
+            Self::Text
+            | Self::Description
+            | Self::Flag
+            | Self::Choice(_)
+            | Self::Integer(..)
+            | Self::Limit => field.decode()?,
             Self::Subject => field.parse::<NatsSubject>("")?.as_str().into(),
             Self::Size => {
                 let remedy = "use a whole number with a unit, such as 512MiB";
@@ -272,7 +283,9 @@ impl FieldKind {
     fn to_spec(self, value: &Value) -> Option<Value> {
         let positive = || value.as_i64().filter(|number| *number > 0);
         let value = match self {
-            Self::Text | Self::Subject => value.as_str().filter(|text| !text.is_empty())?.into(),
+            Self::Text | Self::Description | Self::Subject => {
+                value.as_str().filter(|text| !text.is_empty())?.into()
+            }
             Self::Flag => value.as_bool().filter(|is_set| *is_set)?.into(),
             Self::Choice(words) => {
                 value.as_str().filter(|word| !word.is_empty() && *word != words[0])?.into()
@@ -310,6 +323,7 @@ impl FieldKind {
     pub(super) fn schema(self) -> Value {
         match self {
             Self::Text => json!({"type": "string"}),
+            Self::Description => json!({"type": "string", "x-max-bytes": MAX_DESCRIPTION_BYTES}),
             Self::Subject => json!({"type": "string", "x-type": "subject"}),
             Self::Flag => json!({"type": "boolean", "default": false}),
             Self::Choice(words) => json!({"enum": words, "default": words[0]}),
@@ -320,7 +334,10 @@ impl FieldKind {
             Self::Duration => json!({"type": ["string", "integer"], "x-type": "duration"}),
             Self::AgentInterval => json!({"type": "string", "x-type": "duration"}),
             Self::Time => json!({"type": "string", "x-type": "time"}),
-            Self::Metadata => json!({"type": "object", "x-type": "map of strings"}),
+            Self::Metadata => {
+                let value = json!({"x-max-bytes": MAX_METADATA_BYTES});
+                json!({"type": "object", "additionalProperties": value, "x-type": "map of strings"})
+            }
             Self::Section(fields) => section_schema(fields),
             Self::List(item) => {
                 let item = item.schema();

@@ -9,7 +9,7 @@ mod names;
 use std::collections::BTreeSet;
 
 use forest_basics::env_var;
-use forest_basics::yaml::{ConfigField, ConfigProblem, serialize_with_plain_numbers};
+use forest_basics::yaml::{ConfigField, ConfigProblem, raw, serialize_with_plain_numbers};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -125,7 +125,7 @@ fn parse_scalar(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
         return Err(literal_secret_problem(field, SECRET_SOURCES));
     }
     let number = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
-    let flag = text.parse::<bool>().ok();
+    let flag = raw::parse_bool(text);
     Ok(number.map(Value::from).or(flag.map(Value::from)).unwrap_or_else(|| text.into()))
 }
 

@@ -16,8 +16,8 @@ use schemars::{Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::fields::FieldKind::{
-    self, AgentInterval, Choice, Duration, Flag, Integer, Limit, List, Metadata, Section, Size, Subject,
-    Text, Time,
+    self, AgentInterval, Choice, Description, Duration, Flag, Integer, Limit, List, Metadata, Section, Size,
+    Subject, Text, Time,
 };
 use super::fields::{Field, FieldValues, named_sections_schema, section_schema, to_schema};
 use super::{effects as rule, named_sections};
@@ -45,7 +45,7 @@ pub const IMPLIED_FLAGS: [(&str, &str, bool); 5] = [
 
 const POSITIVE: FieldKind = Integer(1, i64::MAX);
 
-const DESCRIPTION: Field = Field::new("description", rule::harmless, Text, "A note for people.");
+const DESCRIPTION: Field = Field::new("description", rule::harmless, Description, "A note for people.");
 const METADATA: Field = Field::new("metadata", rule::harmless, Metadata, "Annotations for your own tools.");
 const NUM_REPLICAS: Field = Field::new(
     "num_replicas",
@@ -644,7 +644,9 @@ impl FromStr for ConsumerName {
         let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
         let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && !text.contains(is_forbidden);
         if !is_valid {
-            return Err(InvalidSpecValue("a name must have no spaces and none of . * > / \\"));
+            return Err(InvalidSpecValue(
+                "a name must have 1 to 250 bytes, no spaces and none of . * > / \\",
+            ));
         }
         Ok(Self(text.to_owned()))
     }
@@ -668,7 +670,7 @@ impl FromStr for BucketName {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed);
         if !is_valid {
-            return Err(InvalidSpecValue("a bucket name must consist of letters, digits, - and _"));
+            return Err(InvalidSpecValue("a bucket name must be 1 to 250 letters, digits, - and _"));
         }
         Ok(Self(text.to_owned()))
     }

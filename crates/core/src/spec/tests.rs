@@ -42,6 +42,39 @@ fn year_has_365_days() {
 }
 
 #[test]
+fn flags_have_all_spellings_of_yaml() {
+    let with = |yes: &str, no: &str| {
+        parse(&format!(
+            "clients: {{ mqtt: {yes}, websocket: {no} }}\nserver: {{ debug: {yes} }}\n\
+             users: {{ a: {{ unrestricted: {yes} }} }}\nstreams: {{ A: {{ description: True, no_ack: {no} }} }}"
+        ))
+    };
+    assert_eq!(with("True", "FALSE"), with("true", "false"));
+    assert_eq!(with("TRUE", "False").default_account.streams["A"].values.0["description"], "True");
+}
+
+#[test]
+fn description_may_have_several_lines() {
+    let spec = parse("streams:\n  A:\n    description: |\n      one\n      two\n");
+    assert_eq!(spec.default_account.streams["A"].values.0["description"], "one\ntwo\n");
+}
+
+#[test]
+fn spec_beyond_a_limit_is_refused_with_that_limit() {
+    for (keys, expected) in [
+        (format!("machines: [{}]", "a,".repeat(MAX_YAML_NODES)), "exceeds the limit of 200000 keys, values"),
+        (format!("server: {}1{}", "{a: ".repeat(16), "}".repeat(16)), "exceeds the limit of 16 levels"),
+        (format!("server: {{ a: {} }}", "x".repeat(4097)), "has 4097 bytes, which exceeds the limit of 4096"),
+        (format!("kv: {{ a: {{ description: {} }} }}", "x".repeat(4097)), "exceeds the limit of 4096"),
+        (format!("streams: {{ A: {{ subjects: [{}] }} }}", "x".repeat(257)), "at most 256 bytes"),
+        (format!("streams: {{ {}: {{}} }}", "x".repeat(251)), "1 to 250 bytes"),
+    ] {
+        let error = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn spec_error_has_a_line_a_column_and_a_suggestion() {
     for (keys, expected) in [
         ("node: 3", ":2:1: node: unknown key; did you mean `nodes`?"),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use forest_basics::reason::Reason;
-use forest_basics::secret::Secret;
+use forest_basics::secret::{BYTE_ORDER_MARK, Secret, find_stray_character};
 use forest_basics::suggest::closest_match;
 use forest_basics::yaml::ConfigError;
 use forest_basics::yaml::raw::YamlNode;
@@ -211,7 +211,13 @@ pub(super) fn prompt_for_value(key: &str, prompt: &str, alternative: &str) -> Re
     }
 
     result.map_err(|err| stdin_error(key, &err))?;
-    match Secret::from(line).expose().trim_end_matches(['\r', '\n']) {
+    let line = Secret::from(line);
+    let value = line.expose().trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\r', '\n']);
+    if let Some(problem) = find_stray_character(value) {
+        let next = "enter it without that, or write it in quotes in config.yaml";
+        return Err(CliError::usage(format!("the value of {key} {problem}")).with_next(next));
+    }
+    match value {
         "" => {
             let message = format!("no value for {key}");
             let next = format!("pass it {alternative} or on standard input");

@@ -3,6 +3,7 @@
 //! other secrets.
 
 use forest_basics::env_var::is_valid_name;
+use forest_basics::secret::find_stray_character;
 use forest_basics::yaml::{ConfigField, ConfigProblem};
 use serde::de::DeserializeOwned;
 
@@ -33,6 +34,15 @@ pub(super) fn decode<T: DeserializeOwned>(
         {
             let remedy = "use it only in `registry.password` or under `secrets`";
             return Err(field.problem(format!("the variable {name} holds a secret"), remedy));
+        }
+        // A token and a key cannot contain a space, so their readers trim or refuse it.
+        if field.path == "registry.password" {
+            for name in referenced_variables(text) {
+                if let Some(problem) = env.get(name).and_then(find_stray_character) {
+                    return Err(field
+                        .problem(format!("the value of {name} {problem}"), "export it again without that"));
+                }
+            }
         }
         expand(text, env).map_err(|error| field.problem(error.problem, error.remedy))
     })
@@ -133,5 +143,14 @@ mod tests {
         fn config_value_without_env_variables_is_unchanged_by_expansion(text in "[^$]{0,40}") {
             prop_assert_eq!(expand(&text, &EnvironmentVariables::default()), Ok(text));
         }
+    }
+
+    #[test]
+    fn password_from_a_variable_with_a_windows_line_ending_is_refused() {
+        let env = EnvironmentVariables::from([("STORAGEBOX_PASSWORD", "s3cret\r")]);
+        let result = crate::config::with_root("registry: { password: '${STORAGEBOX_PASSWORD}' }", |root| {
+            decode::<String>(&root.at("registry.password"), &env)
+        });
+        assert!(result.unwrap_err().message.contains("STORAGEBOX_PASSWORD ends with a carriage return"));
     }
 }

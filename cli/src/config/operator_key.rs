@@ -27,7 +27,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Returns a [`CliError`] if the file is invalid or the value is not an operator's seed.
 pub fn load(config_path: Option<&Path>, env: &EnvironmentVariables) -> Result<Option<OperatorKey>, CliError> {
     let parse = |source: &str, seed: &Secret| {
-        seed.expose().parse::<OperatorKey>().map_err(|err: InvalidOperatorKey| {
+        seed.expose().trim().parse::<OperatorKey>().map_err(|err: InvalidOperatorKey| {
             let message = format!("{source}: {err}");
             CliError::new(Reason::ConfigInvalid, message).with_next("restore it from your copy")
         })
@@ -174,6 +174,16 @@ mod tests {
         assert!(
             error.message.contains(OPERATOR_KEY_VARIABLE) && !error.message.contains("s3cret"),
             "{error}"
+        );
+    }
+
+    #[test]
+    fn operator_key_may_end_with_a_line_break() {
+        let key = generate().unwrap();
+        let line = format!("{}\r\n", key.seed().expose());
+        assert_eq!(
+            load(None, &EnvironmentVariables::from([(OPERATOR_KEY_VARIABLE, line.as_str())])),
+            Ok(Some(key))
         );
     }
 }

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use forest_basics::secret::Secret;
+use forest_basics::secret::{Secret, find_stray_character};
 use forest_basics::yaml::raw::YamlValue;
 use forest_core::keys::OperatorKey;
 
@@ -43,10 +43,15 @@ impl<'a> UploadGuard<'a> {
     /// Returns a variable of the caller for upload, or `None` if it is not set.
     ///
     /// # Errors
-    /// Fails like [`Self::check_variable`]. A reserved name is refused even if it is not set.
+    /// Fails like [`Self::check_variable`]. A reserved name is refused even if it is not set. It also fails if the
+    /// value has a stray character at either end.
     pub fn read_variable(self, name: &str) -> Result<Option<Secret>, CliError> {
         let value = self.env.get(name);
         self.check_variable(name, value.unwrap_or_default())?;
+        if let Some(problem) = value.and_then(find_stray_character) {
+            let message = format!("the value of {name} {problem}; nothing was changed");
+            return Err(CliError::usage(message).with_next(format!("export {name} again without it")));
+        }
         Ok(value.map(Secret::from))
     }
 
@@ -176,5 +181,17 @@ mod tests {
         let guard = UploadGuard::new(None, &env);
         assert_eq!(guard.check_variable("STAGE", "production"), Ok(()));
         assert!(guard.check_variable("STAGE", "pro").is_err());
+    }
+
+    #[test]
+    fn variable_with_a_stray_character_is_refused_but_a_key_of_several_lines_is_not() {
+        let read = |value| {
+            UploadGuard::new(None, &EnvironmentVariables::from([("KEY", value)])).read_variable("KEY")
+        };
+        for value in ["s3cret\r", "s3cret\n", "s3cret\r\n", " s3cret", "s3cret\u{a0}", "\u{feff}s3cret"] {
+            let error = read(value).unwrap_err().to_string();
+            assert!(error.contains("the value of KEY") && !error.contains("s3cret"), "{error}");
+        }
+        assert_eq!(read("one\ntwo\n"), Ok(Some("one\ntwo\n".into())));
     }
 }

@@ -1,10 +1,14 @@
 //! Validates and parses the environment variables that the operator passes to an engine.
 
+use crate::secret::find_stray_character;
+
 /// The engine's environment variables that the agent sets itself.
 const RESERVED_NAMES: [&str; 5] =
     ["NATS_CLUSTER_NODE_INFO", "NATS_CLUSTER_REGISTRY", "JETSTREAM_DIR", "HOME", "TMPDIR"];
 /// Prefix of further environment variables that are reserved for the agent.
 const RESERVED_PREFIX: &str = "FOREST_AGENT_";
+/// The quotes that may enclose a value in an env file.
+const QUOTES: [char; 2] = ['"', '\''];
 
 /// Returns why the environment variable `name` is not allowed, as a phrase that follows the name, or `None` if it is
 /// allowed. Callers must not print an invalid name, because it may be a misplaced secret value.
@@ -29,31 +33,74 @@ pub fn is_valid_name(text: &str) -> bool {
         && !text.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// Parses a file of `NAME=value` lines. A pair of quotes around a value is removed, and lines that start with `#` are
-/// comments.
+/// A `NAME=value` line of an env file.
+pub struct EnvFileLine<'a> {
+    /// The number of the line, starting at 1.
+    pub number: usize,
+    /// The name of the variable.
+    pub name: &'a str,
+    /// The value as it is written, including any quotes.
+    written: &'a str,
+}
+
+impl<'a> EnvFileLine<'a> {
+    /// Returns the value, without a pair of quotes around it. Nothing in it is expanded.
+    #[must_use]
+    pub fn value(&self) -> &'a str {
+        self.quoted().map_or(self.written, |(_, inner)| inner)
+    }
+
+    /// Says why the value may include text that does not belong to it, as a phrase that follows the name. Shells, Docker
+    /// and dotenv libraries disagree on such lines, so no reading of them is safe.
+    #[must_use]
+    pub fn ambiguity(&self) -> Option<&'static str> {
+        let written = self.written;
+        if written.contains('\r') {
+            return Some("contains a carriage return, which does not end a line here");
+        }
+
+        let has_comment = written.split(char::is_whitespace).skip(1).any(|word| word.starts_with('#'));
+        match self.quoted() {
+            Some((quote, inner)) if inner.contains(quote) => {
+                Some("has its own kind of quote inside the quotes")
+            }
+            Some(_) => None,
+            None if has_comment => Some("is followed by a comment, which some programs drop and others keep"),
+            None if written.starts_with(QUOTES) => {
+                Some("starts with a quote, but its line does not end with one")
+            }
+            None if written.starts_with(['“', '„', '‘']) => Some("starts with a typographic quote"),
+            None => find_stray_character(written),
+        }
+    }
+
+    /// Returns the quote at both ends of the value, and the text between them.
+    fn quoted(&self) -> Option<(char, &'a str)> {
+        QUOTES
+            .into_iter()
+            .find_map(|quote| Some((quote, self.written.strip_prefix(quote)?.strip_suffix(quote)?)))
+    }
+}
+
+/// Parses a file of `NAME=value` lines. Lines that start with `#` are comments.
 ///
 /// # Errors
 /// Returns the number of the first invalid line, starting at 1, and the reason.
-pub fn parse_env_file(text: &str) -> Result<Vec<(&str, &str)>, (usize, &'static str)> {
-    let lines = text.lines().map(str::trim).enumerate();
+pub fn parse_env_file(text: &str) -> Result<Vec<EnvFileLine<'_>>, (usize, &'static str)> {
+    let lines = (1..).zip(text.lines().map(str::trim));
     let lines = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
     lines
-        .map(|(index, line)| {
-            let line_error = |message| (index + 1, message);
+        .map(|(number, line)| {
             let line = line.strip_prefix("export ").unwrap_or(line);
-            let (name, value) = line.split_once('=').ok_or(line_error("is not NAME=value"))?;
+            let (name, written) = line.split_once('=').ok_or((number, "is not NAME=value"))?;
             match name_error(name) {
-                Some(message) => Err(line_error(message)),
-                None if value.contains('\0') => Err(line_error("contains a NUL character")),
-                None => Ok((name, strip_quotes(value))),
+                Some(_) if name.ends_with(char::is_whitespace) => Err((number, "has a space before the =")),
+                Some(message) => Err((number, message)),
+                None if written.contains('\0') => Err((number, "contains a NUL character")),
+                None => Ok(EnvFileLine { number, name, written }),
             }
         })
         .collect()
-}
-
-fn strip_quotes(value: &str) -> &str {
-    let inner = |quote: char| value.strip_prefix(quote)?.strip_suffix(quote);
-    inner('"').or_else(|| inner('\'')).unwrap_or(value)
 }
 
 #[cfg(test)]
@@ -77,8 +124,10 @@ mod tests {
     fn env_file_accepts_shell_and_container_syntax() {
         let text = "# keys\n\nexport A=1\r\n  B=\"two words\"\nC='x=y'\nD=\nE=a\"b\"\nF=\"\n";
         let pairs = [("A", "1"), ("B", "two words"), ("C", "x=y"), ("D", ""), ("E", "a\"b\""), ("F", "\"")];
-        assert_eq!(parse_env_file(text), Ok(pairs.into()));
-        assert_eq!(parse_env_file("A=1\ns3cret\n"), Err((2, "is not NAME=value")));
-        assert_eq!(parse_env_file("HOME=/x").unwrap_err().0, 1);
+        let lines = parse_env_file(text).unwrap();
+        assert_eq!(Vec::from_iter(lines.iter().map(|line| (line.name, line.value()))), pairs);
+        assert_eq!(parse_env_file("A=1\ns3cret\n").err(), Some((2, "is not NAME=value")));
+        assert_eq!(parse_env_file("A = 1").err(), Some((1, "has a space before the =")));
+        assert_eq!(parse_env_file("HOME=/x").err(), Some((1, "is set by the agent itself")));
     }
 }

@@ -186,10 +186,10 @@ impl From<io::Error> for SecretFileError {
     }
 }
 
-/// Reads a text file that only its owner may access, truncated to `max_bytes`.
+/// Reads a text file that only its owner may access, and that has at most `max_bytes`.
 ///
 /// # Errors
-/// Fails if the file is missing, unreadable, not a regular file, not UTF-8 or accessible to others.
+/// Fails if the file is missing, unreadable, not a regular file, too large, not UTF-8 or accessible to others.
 pub fn read_secret_file(path: &Path, max_bytes: usize) -> Result<Secret, SecretFileError> {
     // Open with `O_NONBLOCK`, because opening a FIFO would otherwise block.
     let nonblock = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or(0);

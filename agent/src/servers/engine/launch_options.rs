@@ -2,6 +2,7 @@
 //! `agent.yaml`, the env file and the forest's secrets.
 
 use std::collections::BTreeMap;
+use std::sync::Once;
 
 use forest_basics::env_var;
 use forest_basics::fault::Fault;
@@ -73,8 +74,18 @@ pub fn resolve_env(
         };
         let text = read_secret_file(path, MAX_ENV_FILE_BYTES).map_err(|err| fault(err.to_string()))?;
         let parsed = env_var::parse_env_file(text.expose());
-        for (name, value) in parsed.map_err(|(line, cause)| fault(format!("line {line}: {cause}")))? {
-            set(name, value.into());
+        for line in parsed.map_err(|(line, cause)| fault(format!("line {line}: {cause}")))? {
+            // A refusal would stop an engine that has been running with this value.
+            if let Some(ambiguity) = line.ambiguity() {
+                static WARNING: Once = Once::new();
+                WARNING.call_once(|| {
+                    tracing::warn!(
+                        "engine.env_file: the value of {} {ambiguity}; all of it is used",
+                        line.name
+                    );
+                });
+            }
+            set(line.name, line.value().into());
         }
     }
 

@@ -1,10 +1,10 @@
 //! Finds and validates the operator's SSH public key. A private key is rejected by its first line and never displayed.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::diagnosis::suggested_command::quote_if_needed;
 use forest_core::spec::AuthorizedKey;
 use tokio::process::Command;
@@ -18,7 +18,7 @@ use crate::sanitize;
 /// Default paths of the SSH public key, relative to the home directory.
 const DEFAULT_KEY_PATHS: [&str; 3] = [".ssh/id_ed25519.pub", ".ssh/id_ecdsa.pub", ".ssh/id_rsa.pub"];
 /// Maximum size of a public key file, in bytes.
-const MAX_KEY_FILE_BYTES: u64 = 16_384;
+const MAX_KEY_FILE_BYTES: usize = 16_384;
 
 /// Returns the configured SSH public key, or else the first default key that exists. Returns `None` if there is none.
 ///
@@ -99,9 +99,13 @@ fn read_public_key(path: &Path) -> Result<AuthorizedKey, CliError> {
     };
     let file = std::fs::File::open(path)
         .map_err(|err| invalid(&format!("the SSH key file cannot be read: {err}")))?;
-    let mut text = String::new();
-    let read_result = file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text);
-    read_result.map_err(|err| invalid(&format!("the file is not a public key: {err}")))?;
+    let text = Secret::read(file, MAX_KEY_FILE_BYTES)
+        .map_err(|err| invalid(&format!("the file is not a public key: {err}")))?;
+    let text = text.expose();
+    if text.starts_with("---- BEGIN SSH2 PUBLIC KEY") {
+        let next = "convert it with `ssh-keygen -i -f FILE`";
+        return Err(invalid("the key has the format that PuTTY saves").with_next(next));
+    }
     if text.starts_with("-----BEGIN") {
         return Err(invalid("the file is a private key").with_next("use the matching .pub file"));
     }
@@ -159,5 +163,18 @@ mod tests {
         }
         let err = find_in_temp_home("other", "", &machine).unwrap_err();
         assert!(err.to_string().contains("cannot be read"), "{err}");
+    }
+
+    #[test]
+    fn public_key_from_windows_is_read_or_refused_with_its_format() {
+        let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIEo0k1sLdPq4kzMXv3lVyZ2g7QfWbq0m4m8t3n1o2p3q laptop";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |contents: &[u8]| {
+            std::fs::write(file.path(), contents).unwrap();
+            read_public_key(file.path())
+        };
+        assert_eq!(read(format!("\u{feff}{key}\r\n").as_bytes()).unwrap().to_string(), key);
+        assert!(read(b"\xff\xfes\0s\0h\0").unwrap_err().message.contains("UTF-8"));
+        assert!(read(b"---- BEGIN SSH2 PUBLIC KEY ----\r\n").unwrap_err().message.contains("PuTTY"));
     }
 }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use forest_basics::env_var;
+use forest_basics::env_var::{self, EnvFileLine};
 use forest_basics::secret::Secret;
 
 use super::MAX_FILE_BYTES;
@@ -30,9 +30,16 @@ pub fn read_variables(
     if let Some(path) = file {
         let text = read_private_file(path)?;
         let line_error = |(line, cause)| CliError::usage(format!("{}: line {line}: {cause}", path.display()));
-        for (name, value) in env_var::parse_env_file(text.expose()).map_err(line_error)? {
-            guard.check_variable(name, value)?;
-            set(name, value.into());
+        for line in env_var::parse_env_file(text.expose()).map_err(line_error)? {
+            if let Some(ambiguity) = line.ambiguity() {
+                let EnvFileLine { number, name, .. } = line;
+                let message = format!("{}: line {number}: the value of {name} {ambiguity}", path.display());
+                let next =
+                    format!("write {name}='VALUE' with exactly the value, and any comment on its own line");
+                return Err(CliError::usage(message).with_next(next));
+            }
+            guard.check_variable(line.name, line.value())?;
+            set(line.name, line.value().into());
         }
     }
 
@@ -106,5 +113,48 @@ mod tests {
                 .message
                 .ends_with("line 2: is not NAME=value")
         );
+    }
+
+    fn read_file(text: &str) -> Result<Vec<(String, Secret)>, CliError> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), text).unwrap();
+        read_variables(&[], Some(file.path()), UploadGuard::new(None, &EnvironmentVariables::default()))
+    }
+
+    #[test]
+    fn env_file_with_incidental_text_is_refused_and_names_the_variable() {
+        for value in [
+            "s3cret # from the shop",
+            "s3cret\t#old",
+            " # s3cret",
+            "\"s3cret\" # from the shop",
+            "\"s3cret\" # from the \"shop\"",
+            "'s3cret",
+            " s3cret",
+            "“s3cret”",
+            "s3cret\u{200b}",
+            "s3cret\rOTHER=1",
+        ] {
+            let error = read_file(&format!("A=1\nSHOP_SECRET={value}\n")).unwrap_err().to_string();
+            assert!(
+                error.contains("line 2: the value of SHOP_SECRET") && !error.contains("s3cret"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn env_file_from_windows_is_read_and_nothing_in_it_is_expanded() {
+        for (written, value) in [("a#b", "a#b"), ("#a", "#a"), ("' a # b'", " a # b"), ("\"$A\\n\"", "$A\\n")]
+        {
+            let variables = read_file(&format!("\u{feff}KEY={written}\r\n")).unwrap();
+            assert_eq!(variables, [("KEY".to_owned(), value.into())]);
+        }
+    }
+
+    #[test]
+    fn env_file_beyond_the_limit_is_not_cut_short() {
+        let error = read_file(&format!("KEY={}", "x".repeat(MAX_FILE_BYTES))).unwrap_err();
+        assert!(error.message.contains("exceeds the limit"), "{error}");
     }
 }

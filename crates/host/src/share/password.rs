@@ -10,6 +10,8 @@ use crate::atomic_file::{SecretFileError, read_secret_file};
 
 /// Maximum password length that cifs accepts, in bytes.
 const MAX_PASSWORD_BYTES: usize = 512;
+/// Maximum size of the file, in bytes.
+const MAX_FILE_BYTES: usize = 4096;
 
 /// Reads the share's password in `path`, without its trailing newline.
 ///
@@ -22,7 +24,7 @@ pub(super) fn read(path: &Path) -> Result<Secret, Fault> {
         Fault::new(Reason::SharePasswordFile, message)
     };
 
-    let text = read_secret_file(path, MAX_PASSWORD_BYTES + 3).map_err(|err| match err {
+    let text = read_secret_file(path, MAX_FILE_BYTES).map_err(|err| match err {
         SecretFileError::Missing => {
             fault("is missing: create it with mode 0600 and write the password to it")
         }

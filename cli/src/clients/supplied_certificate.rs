@@ -1,7 +1,8 @@
 //! Reads the certificate that `clients.certificate` of a spec names, and verifies it as a client would. A certificate
 //! that clients reject would otherwise lock them out of every node at once.
 
-use std::fs;
+mod files;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +22,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
 use webpki::EndEntityCert;
 
+use self::files::{assemble_chain, read_certificates, read_key, refusal, to_pem};
 use crate::error::CliError;
-
-const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// Returns the certificate that the forest is to present according to `desired`, or `None` for those of its own CA.
 ///
@@ -51,31 +50,42 @@ pub(crate) fn load_supplied_certificate(
         return Ok(stored.cloned());
     }
 
-    let chain = read_certificates(&files.cert_file)?;
-    let key = read_file(&files.key_file)?;
-    let ca = match &files.ca_file {
-        Some(path) => Some(read_certificates(path)?),
+    let certificates = read_certificates(&files.cert_file)?;
+    let key = read_key(&files.key_file)?;
+    let trusted = files.ca_file.as_deref().map(read_certificates).transpose()?;
+    let written = to_pem(&certificates);
+    let chain = to_pem(&assemble_chain(certificates, &key, trusted.as_deref().unwrap_or_default()));
+    let ca = match &trusted {
+        Some(trusted) => Some(to_pem(trusted)),
         None if is_self_signed(&chain) => Some(chain.clone()),
         None => None,
     };
 
     // The expiry of the certificate in use must not block unrelated changes.
-    if stored.is_some_and(|stored| stored.chain == chain && stored.key == key && stored.ca == ca) {
+    let stored = stored.filter(|stored| stored.key == key && stored.ca == ca);
+    if stored.is_some_and(|stored| stored.chain == chain) {
         return Ok(stored.cloned());
     }
 
-    let ValidityPeriod { not_before, not_after } = verify(&chain, &key, ca.as_deref(), &desired.hostnames)
-        .map_err(|problem| {
-            let path = files.cert_file.display();
-            let error = CliError::usage(format!(
-                "clients.certificate: cannot use {path}: {problem}; nothing was changed"
-            ));
-            match problem.next_step() {
+    match verify(&chain, &key, ca.as_deref(), &desired.hostnames) {
+        Ok(ValidityPeriod { not_before, not_after }) => {
+            Ok(Some(SuppliedCertificate { chain, key, ca, not_before, not_after }))
+        }
+        // Release 0.1 stored a chain as it was written.
+        Err(_) if stored.is_some_and(|stored| stored.chain == written) => Ok(stored.cloned()),
+        Err(problem) => {
+            let error = refusal(&files.cert_file, &problem.to_string());
+            Err(match problem.next_step() {
                 Some(step) => error.with_next(step),
                 None => error,
-            }
-        })?;
-    Ok(Some(SuppliedCertificate { chain, key, ca, not_before, not_after }))
+            })
+        }
+    }
+}
+
+/// Returns whether a sender that has only the roots of this machine's operating system accepts `certificate` for `hosts`.
+pub(crate) fn is_publicly_trusted(certificate: &SuppliedCertificate, hosts: &[String]) -> bool {
+    certificate.ca.is_none() || verify(&certificate.chain, &certificate.key, None, hosts).is_ok()
 }
 
 /// Returns the CA certificates that the external clients of `document` need, or `None` if operating systems trust the servers.
@@ -133,18 +143,6 @@ pub(crate) fn has_local_files(files: &CertificateFilesSpec) -> bool {
     may_exist(&files.cert_file) || may_exist(&files.key_file)
 }
 
-fn read_file(path: &Path) -> Result<Secret, CliError> {
-    fs::read_to_string(path).map(Secret::from).map_err(|err| CliError::local_io("read", path, &err))
-}
-
-/// Returns only the certificates of a PEM file, which may also hold a private key.
-fn read_certificates(path: &Path) -> Result<String, CliError> {
-    let text = read_file(path)?;
-    let blocks =
-        text.expose().split(CERTIFICATE_BEGIN).skip(1).filter_map(|block| block.split_once(CERTIFICATE_END));
-    Ok(blocks.flat_map(|(body, _)| [CERTIFICATE_BEGIN, body, CERTIFICATE_END, "\n"]).collect())
-}
-
 /// The reason why a certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
 enum CertificateProblem {
@@ -169,6 +167,7 @@ enum CertificateProblem {
 impl CertificateProblem {
     fn next_step(&self) -> Option<&'static str> {
         match self {
+            Self::NoKey => Some("`openssl pkey -in FILE -out NEW.pem` removes a passphrase"),
             Self::UnsupportedKey => Some("use ECDSA with P-256 or P-384, or RSA with 2048 to 4096 bits"),
             Self::NoAlternativeName => {
                 Some("with openssl, add `-addext subjectAltName=DNS:NAME` or `IP:ADDRESS`")
@@ -266,8 +265,11 @@ fn webpki_cause(error: &rustls::Error) -> Option<&webpki::Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
     use forest_core::keys::{NodeKey, OperatorKey};
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
     use super::*;
     use crate::share::registry_client::first_document;
@@ -321,5 +323,85 @@ mod tests {
         assert_refused(&spec, "no trusted CA");
         spec.certificate.as_mut().unwrap().key_file = dir.path().join("ca.pem");
         assert_refused(&spec, "does not contain its private key");
+    }
+
+    /// The PEM texts of a certificate for nats.example.org, its key and its two issuers.
+    struct IssuedChain {
+        root: String,
+        intermediate: String,
+        leaf: String,
+        key: String,
+    }
+
+    fn issue_chain() -> IssuedChain {
+        let authority = |name: &str| {
+            let mut params = CertificateParams::default();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.distinguished_name.push(DnType::CommonName, name);
+            params
+        };
+        let new_key = || KeyPair::generate().unwrap();
+        let root = CertifiedIssuer::self_signed(authority("root"), new_key()).unwrap();
+        let intermediate = CertifiedIssuer::signed_by(authority("intermediate"), new_key(), &root).unwrap();
+        let key = new_key();
+        let params = CertificateParams::new(["nats.example.org".to_owned()]).unwrap();
+        let leaf = params.signed_by(&key, &intermediate).unwrap();
+        IssuedChain {
+            root: root.pem(),
+            intermediate: intermediate.pem(),
+            leaf: leaf.pem(),
+            key: key.serialize_pem(),
+        }
+    }
+
+    fn load(cert: impl AsRef<[u8]>, key: &str, ca: &str) -> Result<SuppliedCertificate, CliError> {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, contents: &[u8]| {
+            fs::write(dir.path().join(name), contents).unwrap();
+            dir.path().join(name)
+        };
+        let files = CertificateFilesSpec {
+            cert_file: write("cert", cert.as_ref()),
+            key_file: write("key", key.as_bytes()),
+            ca_file: Some(write("ca", ca.as_bytes())),
+        };
+        let hostnames = vec!["nats.example.org".to_owned()];
+        let spec = ClientsSpec { hostnames, certificate: Some(files), ..ClientsSpec::default() };
+        load_supplied_certificate(&spec, None).map(Option::unwrap)
+    }
+
+    #[test]
+    fn ports_present_a_whole_chain_in_order_however_the_files_have_it() {
+        let IssuedChain { root, intermediate, leaf, key } = issue_chain();
+        let expected = format!("{leaf}{intermediate}");
+        for (cert, ca) in [
+            (format!("{intermediate}{leaf}"), root.clone()),
+            (format!("\u{feff}{leaf}\u{feff}{intermediate}"), root.clone()),
+            (leaf.clone(), format!("{root}{intermediate}")),
+            (leaf.clone(), intermediate.clone()),
+            (expected.clone(), format!("{intermediate}{root}")),
+        ] {
+            let loaded = load(cert, &format!("\u{feff}{key}"), &ca).unwrap();
+
+            assert_eq!(loaded.chain, expected);
+            assert_eq!(loaded.key.expose(), key);
+            assert!(!is_publicly_trusted(&loaded, &["nats.example.org".to_owned()]));
+        }
+    }
+
+    #[test]
+    fn certificate_in_another_format_is_refused_with_that_format() {
+        let IssuedChain { root, intermediate, leaf, key } = issue_chain();
+        let cut_short = format!("{leaf}{}", &intermediate[..100]);
+        for (cert, expected) in [
+            (parse_pem(&leaf)[0].as_ref(), "openssl x509 -inform der"),
+            (b"\x30\x82\x04\x5c\x02\x01\x03\x30\x82".as_slice(), "openssl pkcs12"),
+            (b"-----BEGIN PKCS7-----\n".as_slice(), "openssl pkcs7"),
+            (b"\xff\xfe-\0-\0".as_slice(), "UTF-16"),
+            (cut_short.as_bytes(), "number 2 is damaged"),
+        ] {
+            let error = load(cert, &key, &root).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Checks the spec's `ports` against the engine and the provider, which a spec file does not have to name.
 
 use forest_basics::binary::EngineKind;
-use forest_core::spec::{MachineProviderKind, NIMSFOREST_WEBHOOK_VARIABLE, NimsforestHttpPorts};
+use forest_core::spec::{MachineProviderKind, NIMSFOREST_WEBHOOK_VARIABLE, NimsforestHttpPorts, PortSpec};
 
 use crate::error::CliError;
 use crate::plan::Planner;
@@ -35,9 +35,7 @@ impl Planner<'_> {
             return;
         }
 
-        let mut entries = spec.ports.values();
-        let uses_client_certificate =
-            entries.any(|entry| entry.tls_port.is_some() && entry.certificate.is_none());
+        let uses_client_certificate = spec.ports.values().any(PortSpec::presents_client_certificate);
         if uses_client_certificate && spec.clients.certificate.is_none() {
             self.note(
                 "the TLS ports get certificates from the forest's own CA, which public services do not trust; \

@@ -14,7 +14,9 @@ use forest_core::nats::names::NatsUserName;
 use forest_core::signed_document::{ForestDocument, ShareLocation};
 use forest_core::spec::engine_files::EngineFiles;
 use forest_core::spec::server_config::ServerConfig;
-use forest_core::spec::{BackupSpec, EngineSpec, ForestSpec, HetznerSpec, MachineProviderKind, NotifySpec};
+use forest_core::spec::{
+    BackupSpec, EngineSpec, ForestSpec, HetznerSpec, MachineProviderKind, NotifySpec, PortSpec,
+};
 use forest_core::streams::InventoryCompleteness;
 use serde_json::Value;
 
@@ -22,7 +24,7 @@ use crate::args::EngineEnvAndFileArgs;
 use crate::binaries::engine_binary::{StandbyServerRequirement, find_or_download_release};
 use crate::binaries::upgrade_check::{self, PreUpgradeForestState};
 use crate::clients::passwords;
-use crate::clients::supplied_certificate::load_supplied_certificate;
+use crate::clients::supplied_certificate::{is_publicly_trusted, load_supplied_certificate};
 use crate::commands::change::Change;
 use crate::commands::change::standby::StandbyServerChoice;
 use crate::config::{UploadGuard, operator_key};
@@ -173,6 +175,7 @@ impl<'a> Change<'a> {
             self.target.document.requires_tunnel = wants_tunnel(&spec, Some(engine.kind));
         }
         self.target.set_settings(spec, certificate, &self.observed)?;
+        self.note_private_ca();
         // A forest is recreated as it was, whatever this machine's variables are.
         if inputs.lost.is_none() {
             self.set_bucket_credentials(&source)?;
@@ -530,10 +533,28 @@ impl<'a> Change<'a> {
     pub(crate) fn set_settings(&mut self, spec: ForestSpec) -> Result<(), CliError> {
         let certificate = load_supplied_certificate(&spec.clients, Some(&self.observed.document))?;
         self.target.set_settings(spec, certificate, &self.observed)?;
+        self.note_private_ca();
         let before = self.observed.document.spec.clone();
         self.set_bucket_credentials(&before)?;
         self.set_notify_variables()?;
         self.set_passwords(&before, |_| true)
+    }
+
+    /// Notes that a TLS port begins to present a supplied certificate which only senders with `ca_file` accept.
+    fn note_private_ca(&mut self) {
+        let before = &self.observed.document;
+        let ForestDocument { spec, supplied_certificate, .. } = &self.target.document;
+        let is_new = *supplied_certificate != before.supplied_certificate || spec.ports != before.spec.ports;
+        let is_presented = spec.ports.values().any(PortSpec::presents_client_certificate);
+        if let Some(certificate) = supplied_certificate
+            && is_new
+            && is_presented
+            && !is_publicly_trusted(certificate, &spec.clients.hostnames)
+        {
+            let note = "the TLS ports present a certificate from a private CA, which public services do not trust; for \
+                those, give the port `certificate: auto`";
+            self.target.summary.notes.push(note.to_owned());
+        }
     }
 
     /// Finds and checks the binaries of an upgrade, and makes their digests the target.

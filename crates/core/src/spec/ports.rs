@@ -48,6 +48,12 @@ pub struct PortSpec {
 }
 
 impl PortSpec {
+    /// Returns whether it has a TLS port with the certificate that NATS clients get.
+    #[must_use]
+    pub fn presents_client_certificate(&self) -> bool {
+        self.tls_port.is_some() && self.certificate.is_none()
+    }
+
     /// Returns the port that the firewalls open.
     #[must_use]
     pub fn public_port(&self) -> u16 {

@@ -24,15 +24,20 @@ use crate::commands::plant::client_hint;
 use crate::commands::user::permissions::add_command;
 use crate::config::{SpecSource, load_spec};
 use crate::error::CliError;
+use crate::execute::task::require_no_refusals;
 use crate::execute::{ExecutionOptions, server_options};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::dispatch;
 use crate::observe::state::ObservedForest;
+use crate::plan::first_declarations::foresee_refusals;
 use crate::plan::settings::enforces_local_users;
 use crate::plan::summary::ChangeAction;
 use crate::plan::{Operation, Plan, journal};
 use crate::transport::shell_quote;
-use crate::ui::{CommandResult, format_node_list};
+use crate::ui::{CommandResult, format_node_list, pluralize};
+
+/// Maximum number of a spec's mistakes that a plan describes.
+const MAX_LISTED_MISTAKES: usize = 10;
 
 /// Arguments of `morpheus apply`.
 #[derive(Debug, Args)]
@@ -286,6 +291,8 @@ impl ApplyOperation<'_> {
         change.set_ssh_keys(&self.spec.hetzner.ssh_keys).await?;
         change.target.apply_declarations(&change.observed, self.args.keep_undeclared)?;
 
+        change.target.summary.warnings.extend(describe_mistakes(&self.spec));
+
         let generated = users_without_key(&change.target.document);
         if !generated.is_empty() {
             change.target.summary.notes.push(format!(
@@ -380,6 +387,8 @@ impl ApplyOperation<'_> {
     }
 
     async fn edit_new_forest(&self, change: &mut Change<'_>) -> Result<(), CliError> {
+        require_no_refusals(&change.executor, &foresee_refusals(&self.spec), "nothing was changed")?;
+
         let engine = self.spec.engine.clone();
         let binaries = &mut change.executor.options.binaries;
         binaries.agent_binary.clone_from(&self.args.agent_binary);
@@ -472,6 +481,16 @@ fn advise_on_rescue(error: CliError, document: &ForestDocument) -> CliError {
 
     let forest = &document.forest;
     error.with_next(format!("finish the rescue with `morpheus node repair {forest} --accept-data-loss`"))
+}
+
+/// Returns a warning for each mistake in `spec`. They are repeated by every plan, because nothing else reveals them.
+fn describe_mistakes(spec: &ForestSpec) -> Vec<String> {
+    let mut mistakes = spec.mistakes();
+    if mistakes.len() > MAX_LISTED_MISTAKES {
+        let rest = mistakes.split_off(MAX_LISTED_MISTAKES);
+        mistakes.push(format!("the spec has {} like these", pluralize(rest.len(), "more mistake")));
+    }
+    mistakes
 }
 
 /// Returns the users of `target` whose keys are yet to be generated.

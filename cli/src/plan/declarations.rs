@@ -223,7 +223,7 @@ impl Planner<'_> {
         let has_subject =
             !removed.is_empty() || self.target.document.spec.declared_streams().next().is_some();
         if has_subject && self.target.is_planting() {
-            let note = "the streams are checked on the first node, before any of them is created";
+            let note = "the first node checks the streams again, before any of them is created";
             self.plan.summary.routine_notes.push(note.to_owned());
         }
 

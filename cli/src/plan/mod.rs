@@ -18,6 +18,7 @@ pub(crate) mod declarations;
 pub(crate) mod defaults;
 mod encryption;
 pub(crate) mod engine_files;
+pub(crate) mod first_declarations;
 pub(crate) mod journal;
 pub(crate) mod limits;
 mod load_balancer;

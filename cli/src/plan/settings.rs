@@ -7,7 +7,7 @@ use forest_core::keys::ca::SuppliedCertificate;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{
     ClientProtocol, EngineSpec, ForestSpec, MachineProviderKind, NotifySpec, SpecDifference,
-    SpecDifferenceKind, UserProtocol, account_key, format_value,
+    SpecDifferenceKind, UserProtocol, UserSpec, account_key, format_value,
 };
 use serde_json::Value;
 
@@ -184,6 +184,16 @@ impl Planner<'_> {
             if let Some(warning) = user.destruction_warning() {
                 self.warn(format!("{key}: {warning}"));
             }
+            if let Some(direction) = closed_direction(user) {
+                let remark = format!(
+                    "it has no `{direction}`, which allows no subject; `{direction}: [\">\"]` allows all"
+                );
+                if earlier_users.get(name).is_some_and(|(_, earlier)| earlier.unrestricted) {
+                    self.warn(format!("{key}: it was unrestricted, but now {remark}"));
+                } else if !user.has_grants_besides_subjects() {
+                    notes.push(remark);
+                }
+            }
             if user.may_do_nothing() {
                 notes.push("it has no permissions, so it can only log in".to_owned());
             }
@@ -287,6 +297,16 @@ impl Planner<'_> {
         {
             self.note(format!("clients.{key} has no effect until the forest has a user"));
         }
+    }
+}
+
+/// Returns the direction in which `user` has no subjects, if it has some in the other. nats-server's own configuration
+/// would leave that direction open.
+fn closed_direction(user: &UserSpec) -> Option<&'static str> {
+    match (user.publish.allow.is_empty(), user.subscribe.allow.is_empty()) {
+        (true, false) => Some("publish"),
+        (false, true) => Some("subscribe"),
+        _ => None,
     }
 }
 

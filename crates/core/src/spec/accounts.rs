@@ -152,6 +152,13 @@ impl AccountSpec {
         }
     }
 
+    /// Returns whether it declares the stream `name`, or the bucket or object store that this stream holds.
+    pub(super) fn declares_stream(&self, name: &str) -> bool {
+        StreamKind::ALL.into_iter().zip([&self.streams, &self.kv, &self.objects]).any(|(kind, declared)| {
+            name.strip_prefix(&kind.stream_name("")).is_some_and(|name| declared.contains_key(name))
+        })
+    }
+
     /// Returns the grants of `user` that are probably mistyped, because this account declares only other objects of
     /// their kind.
     pub fn undeclared_grants<'a>(&'a self, user: &'a UserSpec) -> impl Iterator<Item = String> {

@@ -24,6 +24,7 @@ mod fields;
 mod hetzner;
 mod interval;
 mod machines;
+mod mistakes;
 mod monitoring;
 mod networks;
 mod pitfalls;

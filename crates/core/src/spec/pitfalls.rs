@@ -13,20 +13,22 @@ impl DeclaredStream<'_> {
         let has_schedules = has("allow_msg_schedules");
         let has_markers = has("subject_delete_marker_ttl");
 
-        let is_unfiltered = |consumer: &FieldValues| {
-            consumer.get("filter_subject").or(consumer.get("filter_subjects")).is_none()
-        };
+        let is_unfiltered = |consumer: &FieldValues| consumer.filters().is_empty();
         let shares_pin = |consumer: &FieldValues| {
             consumer.get("priority_policy").is_some_and(|policy| policy == "pinned_client")
                 && consumer.texts("priority_groups").count() > 1
         };
-        let of_origins = |key: &str| -> Vec<&Value> {
-            let origins = config["sources"].as_array().into_iter().flatten().chain([&config["mirror"]]);
-            let names = origins
-                .filter(|origin| origin["external"].is_null())
-                .filter_map(|origin| origin["name"].as_str());
-            names.filter_map(|name| spec.account(self.account)?.streams.get(name)?.values.get(key)).collect()
+        let origin_names = || {
+            let local = self.spec.origins().filter(|origin| origin["external"].is_null());
+            local.filter_map(|origin| origin["name"].as_str())
         };
+        let of_origins = |key: &str| -> Vec<&Value> {
+            origin_names()
+                .filter_map(|name| spec.account(self.account)?.streams.get(name)?.values.get(key))
+                .collect()
+        };
+        let is_declared =
+            |name: &str| spec.account(self.account).is_some_and(|account| account.declares_stream(name));
 
         let pitfalls = [
             (
@@ -68,6 +70,10 @@ impl DeclaredStream<'_> {
             (
                 of_origins("consumer_limits").iter().any(|limits| limits["max_ack_pending"].is_number()),
                 "it cannot read an origin that has limits retention and consumer_limits.max_ack_pending",
+            ),
+            (
+                !origin_names().all(is_declared),
+                "the spec does not declare its origin, so it stays empty unless an application creates that stream",
             ),
             (
                 self.spec.consumers.values().any(shares_pin),

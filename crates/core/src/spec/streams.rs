@@ -14,6 +14,7 @@ use std::sync::Arc;
 use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::{Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
 
 use super::fields::FieldKind::{
     self, AgentInterval, Choice, Description, Duration, Flag, Integer, Limit, List, Metadata, Section, Size,
@@ -539,6 +540,12 @@ impl StreamSpec {
     #[must_use]
     pub fn has_origin(&self) -> bool {
         self.values.get("mirror").or(self.values.get("sources")).is_some()
+    }
+
+    /// Returns the sections of its sources and of its mirror.
+    pub fn origins(&self) -> impl Iterator<Item = &Value> {
+        let sources = self.values.get("sources").and_then(Value::as_array).into_iter().flatten();
+        sources.chain(self.values.get("mirror"))
     }
 
     /// Returns whether the stream would store a retried publish twice. One with sources gets no duplicate window from 2.15.

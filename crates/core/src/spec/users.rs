@@ -137,6 +137,12 @@ impl UserSpec {
         *self == Self { password, keys, protocols, ..Self::default() }
     }
 
+    /// Returns whether the user has a grant that stands for further subjects, such as `consume`.
+    #[must_use]
+    pub fn has_grants_besides_subjects(&self) -> bool {
+        !(self.respond.is_empty() && self.consume.is_empty() && self.kv.is_empty() && self.objects.is_empty())
+    }
+
     pub(super) fn validate(&self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
         section.check("password", check_secret_reference)?;
         SubjectRules::validate::<NatsSubject>(&section.at("publish"))?;

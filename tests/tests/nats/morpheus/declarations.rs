@@ -35,20 +35,87 @@ const INVALID: [(&str, &str); 9] = [
     ("subjects: ['orders.>'], max_bytes: 900TiB", "of file storage on grove-node-1"),
 ];
 
-/// Asserts that a spec which replaces all streams with the [`INVALID`] ones is refused at each of their lines.
-#[track_caller]
-fn assert_invalid_streams_are_refused(cli: &LocalForestCliFixture, flags: &[&str]) {
-    let streams = INVALID.iter().enumerate().map(|(index, (keys, _))| format!("  S{index}: {{ {keys} }}"));
+/// Declarations that morpheus refuses for a new forest, and a node for an existing one. `SELF` is the stream's name.
+const FORESEEN: [&str; 43] = [
+    "mirror: { name: VALID }, subjects: [SELF]",
+    "mirror: { name: VALID }, sources: [{ name: VALID }]",
+    "mirror: { name: VALID }, first_seq: 5",
+    "mirror: { name: VALID }, allow_atomic: true",
+    "mirror: { name: VALID }, allow_msg_counter: true",
+    "mirror: { name: VALID }, allow_msg_schedules: true",
+    "mirror: { name: VALID }, subject_delete_marker_ttl: 1m",
+    "mirror: { name: SELF }",
+    "sources: [{ name: VALID }], allow_msg_schedules: true",
+    "sources: [{ name: VALID, filter_subject: VALID, subject_transforms: [{ src: VALID, dest: b }] }]",
+    "allow_rollup_hdrs: true, deny_purge: true",
+    "allow_msg_counter: true, allow_msg_ttl: true",
+    "allow_msg_counter: true, retention: interest, discard: old",
+    "allow_msg_counter: true, discard: new",
+    "subjects: ['*.orders']",
+    "republish: { src: SELF, dest: SELF }",
+    "max_age: 1m, duplicate_window: 1h",
+    "discard_new_per_subject: true, max_msgs_per_subject: 1",
+    "discard_new_per_subject: true, discard: new",
+    "persist_mode: async, storage: memory",
+    "max_consumers: 1, consumers: { c: {}, d: {} }",
+    "placement: { tags: [ssd] }",
+    "retention: workqueue, consumers: { c: {}, d: {} }",
+    "retention: workqueue, consumers: { c: { filter_subject: '*' }, d: { filter_subject: SELF } }",
+    "retention: workqueue, consumers: { c: { ack_policy: all } }",
+    "retention: workqueue, consumers: { c: { deliver_policy: new } }",
+    "consumer_limits: { max_ack_pending: 5 }, consumers: { c: { max_ack_pending: 6 } }",
+    "consumers: { c: { idle_heartbeat: 1s } }",
+    "consumers: { c: { rate_limit_bps: 1000 } }",
+    "consumers: { c: { deliver_subject: push, flow_control: true } }",
+    "consumers: { c: { priority_policy: overflow } }",
+    "consumers: { c: { priority_groups: [g] } }",
+    "consumers: { c: { filter_subject: SELF, filter_subjects: [b] } }",
+    "consumers: { c: { filter_subjects: [SELF, '*'] } }",
+    "consumers: { c: { opt_start_seq: 2 } }",
+    "consumers: { c: { deliver_policy: by_start_sequence } }",
+    "consumers: { c: { deliver_policy: by_start_time } }",
+    "consumers: { c: { deliver_policy: last_per_subject } }",
+    "consumers: { c: { backoff: [1s, 2s, 3s], max_deliver: 2 } }",
+    "consumers: { c: { ack_wait: 1m, backoff: [1s] } }",
+    "consumers: { c: { deliver_subject: push, max_waiting: 3 } }",
+    "consumers: { c: { deliver_subject: push, priority_groups: [g], priority_policy: overflow } }",
+    "consumers: { c: { deliver_subject: SELF } }",
+];
+
+/// Applies a spec that replaces all streams with the `invalid` ones, and returns the refusals of each.
+fn refusals_of(cli: &LocalForestCliFixture, invalid: &[&str], flags: &[&str]) -> Vec<String> {
+    let streams = invalid
+        .iter()
+        .enumerate()
+        .map(|(index, keys)| format!("  SELF: {{ {keys} }}").replace("SELF", &format!("S{index}")));
     let streams = Vec::from_iter(streams).join("\n");
     let spec = format!(
         "name: grove\nstreams:\n  VALID: {{}}\n{streams}\nengine: {{ binary: {} }}",
         nats::server().display()
     );
     let error = cli.apply_error(&spec, flags);
-    let lines = Vec::from_iter(error["message"].as_str().unwrap().split("spec.yaml:").skip(1));
-    assert_eq!(lines.len(), INVALID.len(), "{error:#}");
-    for (index, (line, (_, cause))) in lines.iter().zip(INVALID).enumerate() {
-        assert!(line.starts_with(&format!("{}:", index + 4)) && line.contains(cause), "{line}");
+    let message = error["message"].as_str().unwrap();
+    assert!(!message.contains("streams.VALID"), "{message}");
+
+    let of_stream = |index: usize| {
+        let position = format!("spec.yaml:{}:", index + 4);
+        message.lines().filter(|line| line.contains(&position)).collect()
+    };
+    (0..invalid.len()).map(of_stream).collect()
+}
+
+#[track_caller]
+fn assert_streams_are_refused(cli: &LocalForestCliFixture, invalid: &[(&str, &str)], flags: &[&str]) {
+    let (keys, causes): (Vec<_>, Vec<_>) = invalid.iter().copied().unzip();
+    for (refusal, cause) in refusals_of(cli, &keys, flags).iter().zip(causes) {
+        assert!(refusal.contains(cause), "{cause}: {refusal}");
+    }
+}
+
+#[track_caller]
+fn assert_dry_run_refuses_the_foreseen_streams(cli: &LocalForestCliFixture) {
+    for (refusal, keys) in refusals_of(cli, &FORESEEN, &["--dry-run"]).iter().zip(FORESEEN) {
+        assert!(!refusal.is_empty(), "{keys}");
     }
 }
 
@@ -125,12 +192,17 @@ fn generated_changes_are_refused_or_converge_without_an_unnamed_loss() {
 #[test]
 fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_adopted() {
     let cli = LocalForestCliFixture::new();
-    assert_invalid_streams_are_refused(&cli, &[]);
+    assert_dry_run_refuses_the_foreseen_streams(&cli);
+    // Only a node knows the size of its disk, so this plants the forest.
+    assert_streams_are_refused(&cli, &INVALID[8..], &[]);
     cli.apply_expecting("applied", &spec("max_age: 1d"), &[]);
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     let info = |stream: &str| client.request(&format!("STREAM.INFO.{stream}"), &json!({}));
     client.publish_numbered("orders.new", 10);
-    client.request("STREAM.CREATE.OWN", &json!({"name": "OWN", "max_msgs": 7}));
+    client.request(
+        "STREAM.CREATE.OWN",
+        &json!({"name": "OWN", "max_msgs": 7, "description": "Ours.\nSee `nats stream info OWN`."}),
+    );
     client.request(
         "CONSUMER.CREATE.ORDERS.own",
         &json!({"stream_name": "ORDERS", "config": {"durable_name": "own"}}),
@@ -144,14 +216,19 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
     );
     assert!(plan["warnings"].to_string().contains("streams.ORDERS: in an interest stream"), "{plan:#}");
 
+    let mistyped = spec("max_age: 1d").replace("ack_wait: 1m", "filter_subject: order.new");
+    let plan = cli.apply_expecting("planned", &mistyped, &["--dry-run"]);
+    assert!(plan["warnings"].to_string().contains("matches nothing"), "{plan:#}");
+
     let trimming = spec("max_age: 1d, max_msgs: 4");
     assert_eq!(cli.apply_expecting("planned", &trimming, &["--check"])["error"]["reason"], "spec_drift");
     let refusal = cli.apply_expecting("refused", &trimming, &[]);
     assert_eq!(planned_subjects(&refusal, "change"), ["streams.ORDERS.max_msgs"]);
     assert!(refusal["streams"].to_string().contains("removes 6 of 10 messages"), "{refusal:#}");
     assert_eq!(cli.apply_error(&spec("storage: memory"), &[])["reason"], "declaration_refused");
-    assert_invalid_streams_are_refused(&cli, &["--dry-run"]);
-    assert_invalid_streams_are_refused(&cli, &["--prune", "--accept-data-loss"]);
+    assert_dry_run_refuses_the_foreseen_streams(&cli);
+    assert_streams_are_refused(&cli, &INVALID, &["--dry-run"]);
+    assert_streams_are_refused(&cli, &INVALID, &["--prune", "--accept-data-loss"]);
     assert_eq!(info("ORDERS")["state"]["messages"], 10);
     cli.apply_expecting("applied", &trimming, &["--accept-data-loss"]);
     assert_eq!(info("ORDERS")["state"]["messages"], 4);

@@ -1,0 +1,295 @@
+//! Foresees which declarations the first node of a new forest would refuse, before any machine exists.
+//!
+//! A running forest needs none of this, because a node rehearses each change on a real server. These rules copy the most
+//! common refusals of that rehearsal, and a test in `tests/tests/nats/morpheus/declarations.rs` compares them with it.
+
+use forest_core::nats::jetstream_config::StoreSizeLimit;
+use forest_core::nats::names::NODE_TAG_PREFIX;
+use forest_core::nats::subjects::{all_covered, find_overlap, subject_covers, subjects_overlap};
+use forest_core::spec::{
+    AccountSpec, CONSUMER_FIELDS, DeclaredStream, FieldValues, ForestSpec, format_value,
+};
+use forest_core::streams::declared::DeclarationRefusal;
+use serde_json::Value;
+
+/// The subjects of the servers' own requests, each with the part of them that any stream may store.
+const API_SUBJECTS: [(&str, &[&str]); 4] =
+    [("$JS.>", &["$JS.EVENT.>"]), ("$JSC.>", &[]), ("$NRG.>", &[]), ("$SYS.>", &["$SYS.ACCOUNT.>"])];
+
+/// The pairs of fields that a stream cannot have together.
+const EXCLUSIVE_FIELDS: [(&str, &str); 11] = [
+    ("mirror", "subjects"),
+    ("mirror", "sources"),
+    ("mirror", "first_seq"),
+    ("mirror", "allow_atomic"),
+    ("mirror", "allow_msg_counter"),
+    ("mirror", "allow_msg_schedules"),
+    ("mirror", "subject_delete_marker_ttl"),
+    ("sources", "allow_msg_schedules"),
+    ("allow_rollup_hdrs", "deny_purge"),
+    ("allow_msg_counter", "allow_msg_ttl"),
+    ("allow_msg_counter", "retention"),
+];
+
+/// The fields of a consumer that need another one.
+const DEPENDENT_FIELDS: [(&str, &str); 5] = [
+    ("idle_heartbeat", "deliver_subject"),
+    ("rate_limit_bps", "deliver_subject"),
+    ("flow_control", "idle_heartbeat"),
+    ("priority_policy", "priority_groups"),
+    ("priority_groups", "priority_policy"),
+];
+
+/// Whether a rule is broken, the field at fault, and the rest of a sentence about that field.
+type Rule = (bool, &'static str, &'static str);
+
+/// Returns the first refusal of each stream and consumer that `spec` declares for a new forest.
+pub(crate) fn foresee_refusals(spec: &ForestSpec) -> Vec<DeclarationRefusal> {
+    let mut refusals = Vec::new();
+    let mut refuse = |key: String, problem: Option<(&str, String)>| {
+        refusals.extend(problem.map(|(field, problem)| DeclarationRefusal {
+            key,
+            field: Some(field.to_owned()),
+            problem,
+        }));
+    };
+
+    for stream in spec.declared_streams() {
+        let config = stream.spec.values.to_api(stream.kind.fields());
+        let limits = spec.account(stream.account).map(AccountSpec::api_limits).unwrap_or_default();
+        refuse(stream.key(), check_stream(stream, &config).or_else(|| check_room(spec, &config, &limits)));
+        for (name, consumer) in &stream.spec.consumers {
+            refuse(stream.consumer_key(name), check_consumer(consumer, stream, &config, &limits));
+        }
+        if config["retention"] == "workqueue"
+            && let Some((name, other)) = find_competing_workers(stream)
+        {
+            let problem =
+                format!("overlaps with that of {other}, but a work queue gives each subject to one consumer");
+            refuse(stream.consumer_key(name), Some(("filter_subject", problem)));
+        }
+    }
+    refusals
+}
+
+fn first_broken(rules: &[Rule]) -> Option<(&'static str, String)> {
+    let (_, field, problem) = rules.iter().find(|(is_broken, ..)| *is_broken)?;
+    Some((field, (*problem).to_owned()))
+}
+
+/// Returns whether both values are set, and the first is larger.
+fn exceeds(value: &Value, limit: &Value) -> bool {
+    matches!((value.as_u64(), limit.as_u64()), (Some(value), Some(limit)) if value > limit)
+}
+
+fn check_stream(stream: DeclaredStream<'_>, config: &Value) -> Option<(&'static str, String)> {
+    let has = |field: &str| stream.spec.values.get(field).is_some();
+    if let Some((field, other)) = EXCLUSIVE_FIELDS.into_iter().find(|(field, other)| has(field) && has(other))
+    {
+        return Some((field, format!("cannot be combined with `{other}`")));
+    }
+
+    let subjects = stream.subjects();
+    let stores_requests = subjects.iter().any(|subject| {
+        API_SUBJECTS.iter().any(|(api, exceptions)| {
+            subjects_overlap(subject, api) && !all_covered(&[subject.as_str()], exceptions)
+        })
+    });
+    // A destination with a function, such as `{{wildcard(1)}}`, is left to the server.
+    let republishes_to_itself = config["republish"]["dest"]
+        .as_str()
+        .is_some_and(|dest| subjects.iter().any(|subject| subject_covers(subject, dest)));
+    let has_two_filters =
+        |origin: &Value| origin["filter_subject"].is_string() && origin["subject_transforms"].is_array();
+    let is_itself = |origin: &Value| {
+        origin["name"] == stream.kind.stream_name(stream.name) && origin["external"].is_null()
+    };
+    let discards_new = config["discard"] == "new";
+    let origin_field = if has("mirror") { "mirror" } else { "sources" };
+
+    first_broken(&[
+        (
+            stores_requests && !has("no_ack"),
+            "subjects",
+            "overlaps with the servers' own requests; start each with a word",
+        ),
+        (republishes_to_itself, "republish", "has a `dest` that the stream stores, which would be a cycle"),
+        (
+            stream.spec.origins().any(has_two_filters),
+            origin_field,
+            "cannot have both `filter_subject` and `subject_transforms`",
+        ),
+        (is_itself(&config["mirror"]), "mirror", "names the stream itself"),
+        (
+            exceeds(&config["duplicate_window"], &config["max_age"]),
+            "duplicate_window",
+            "cannot be longer than `max_age`",
+        ),
+        (
+            has("discard_new_per_subject") && !(discards_new && has("max_msgs_per_subject")),
+            "discard_new_per_subject",
+            "needs `discard: new` and `max_msgs_per_subject`",
+        ),
+        (
+            has("allow_msg_counter") && discards_new,
+            "allow_msg_counter",
+            "cannot be combined with `discard: new`",
+        ),
+        (has("persist_mode") && has("storage"), "persist_mode", "needs `storage: file`"),
+        (
+            exceeds(&stream.spec.consumers.len().into(), &config["max_consumers"]),
+            "max_consumers",
+            "is below the number of its consumers",
+        ),
+    ])
+}
+
+/// Checks a stream against the nodes, and against the `limits` of its account.
+fn check_room(spec: &ForestSpec, config: &Value, limits: &Value) -> Option<(&'static str, String)> {
+    let (store_limit, stream_limit) = match config["storage"].as_str() {
+        Some("memory") => (spec.jetstream.max_memory_store, &limits["mem_max_stream_bytes"]),
+        _ => (spec.jetstream.max_file_store, &limits["disk_max_stream_bytes"]),
+    };
+    let bytes = &config["max_bytes"];
+    let exceeds_store =
+        matches!(store_limit, Some(StoreSizeLimit::Bytes(limit)) if exceeds(bytes, &limit.into()));
+
+    let server_tags = spec.server.0.get("server_tags").and_then(Value::as_array).into_iter().flatten();
+    let server_tags = Vec::from_iter(server_tags.map(|tag| format_value(tag).trim().to_lowercase()));
+    let mut tags = config["placement"]["tags"].as_array().into_iter().flatten();
+    let is_placed = tags.all(|tag| {
+        let tag = format_value(tag).trim().to_lowercase();
+        let is_exclusion = tag.starts_with('!');
+        is_exclusion
+            || tag.starts_with(NODE_TAG_PREFIX)
+            || server_tags.iter().any(|own| *own == tag || own.contains("${"))
+    });
+
+    first_broken(&[
+        (
+            limits["max_bytes_required"] == true && bytes.is_null(),
+            "max_bytes",
+            "is required by the account's limits",
+        ),
+        (exceeds(bytes, stream_limit), "max_bytes", "exceeds the account's limit for one stream"),
+        (exceeds_store, "max_bytes", "exceeds the size of a node's store under `jetstream`"),
+        (!is_placed, "placement", "has a tag that is not in `server.server_tags`"),
+    ])
+}
+
+fn check_consumer(
+    values: &FieldValues,
+    stream: DeclaredStream<'_>,
+    stream_config: &Value,
+    limits: &Value,
+) -> Option<(&'static str, String)> {
+    let has = |field: &str| values.get(field).is_some();
+    if let Some((field, other)) =
+        DEPENDENT_FIELDS.into_iter().find(|(field, other)| has(field) && !has(other))
+    {
+        return Some((field, format!("needs `{other}`")));
+    }
+
+    let config = values.to_api(CONSUMER_FIELDS);
+    let filters = values.filters();
+    let repeats_filter = filters.iter().enumerate().any(|(index, filter)| {
+        filters[..index].iter().any(|other| subject_covers(filter, other) || subject_covers(other, filter))
+    });
+    let delivers_to_itself = config["deliver_subject"]
+        .as_str()
+        .is_some_and(|target| stream.subjects().iter().any(|subject| subject_covers(subject, target)));
+    let is_work_queue = stream_config["retention"] == "workqueue";
+    let policy = &config["deliver_policy"];
+    let delays = config["backoff"].as_array().map_or(0, Vec::len);
+    let exceeds_pending = [limits, &stream_config["consumer_limits"]]
+        .iter()
+        .any(|limits| exceeds(&config["max_ack_pending"], &limits["max_ack_pending"]));
+
+    first_broken(&[
+        (
+            has("filter_subject") && has("filter_subjects"),
+            "filter_subjects",
+            "cannot be combined with `filter_subject`",
+        ),
+        (repeats_filter, "filter_subjects", "has a filter that another one includes"),
+        (is_work_queue && has("ack_policy"), "ack_policy", "must be `explicit` in a work queue"),
+        (is_work_queue && has("deliver_policy"), "deliver_policy", "must be `all` in a work queue"),
+        (
+            has("opt_start_seq") != (policy == "by_start_sequence"),
+            "opt_start_seq",
+            "and `deliver_policy: by_start_sequence` need each other",
+        ),
+        (
+            has("opt_start_time") != (policy == "by_start_time"),
+            "opt_start_time",
+            "and `deliver_policy: by_start_time` need each other",
+        ),
+        (policy == "last_per_subject" && filters.is_empty(), "deliver_policy", "needs a filter"),
+        (
+            exceeds(&delays.into(), &config["max_deliver"]),
+            "backoff",
+            "has more delays than `max_deliver` allows",
+        ),
+        (
+            has("ack_wait") && delays > 0 && config["ack_wait"] != config["backoff"][0],
+            "ack_wait",
+            "would be overridden by `backoff`",
+        ),
+        (has("deliver_subject") && has("max_waiting"), "max_waiting", "applies only to a pull consumer"),
+        (
+            has("deliver_subject") && has("priority_groups"),
+            "priority_groups",
+            "applies only to a pull consumer",
+        ),
+        (delivers_to_itself, "deliver_subject", "is stored by the stream, which would be a cycle"),
+        (exceeds_pending, "max_ack_pending", "exceeds the limit of its stream or its account"),
+    ])
+}
+
+/// Returns the names of two consumers of `stream` that would get the same message.
+fn find_competing_workers(stream: DeclaredStream<'_>) -> Option<(&str, &str)> {
+    let mut owners = Vec::new();
+    let mut filters = Vec::new();
+    for (name, consumer) in &stream.spec.consumers {
+        let own = consumer.filters();
+        filters.extend(if own.is_empty() { vec![">"] } else { own });
+        owners.resize(filters.len(), name.as_str());
+    }
+    let (later, earlier) = find_overlap(&filters)?;
+    Some((owners[later], owners[earlier])).filter(|(name, other)| name != other)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::tests::model::spec;
+
+    fn refused_paths(keys: &str) -> Vec<String> {
+        foresee_refusals(&spec(keys)).iter().map(DeclarationRefusal::path).collect()
+    }
+
+    #[test]
+    fn stream_must_fit_the_limits_of_its_account_and_of_the_store() {
+        for limit in ["jetstream: { max_file_store: 1GiB }", "limits: { disk_max_stream_bytes: 1GiB }"] {
+            let keys = format!("{limit}\nstreams: {{ A: {{ max_bytes: 2GiB }}, B: {{ max_bytes: 1GiB }} }}");
+            assert_eq!(refused_paths(&keys), ["streams.A.max_bytes"]);
+        }
+        assert_eq!(refused_paths("limits: { max_bytes_required: true }\nkv: { a: {} }"), ["kv.a.max_bytes"]);
+    }
+
+    #[test]
+    fn declarations_at_the_edge_of_the_rules_pass() {
+        let keys = "server: { server_tags: [SSD] }
+kv: { config: { ttl: 1s } }
+streams:
+  A: { subjects: ['$JS.EVENT.ADVISORY.>', '*'], max_age: 1m, duplicate_window: 1m, placement: { tags: [ssd] } }
+  B:
+    subjects: ['b.>']
+    retention: workqueue
+    max_consumers: 2
+    consumers:
+      c: { filter_subjects: ['b.c.*.x', 'b.c.y.*'], backoff: [1s, 1m], max_deliver: 2, ack_wait: 1s }
+      d: { filter_subject: b.d, backoff: [1s], max_deliver: -1 }";
+        assert_eq!(refused_paths(keys), [""; 0]);
+    }
+}

@@ -327,7 +327,7 @@ pub enum BackupSubcommand {
 #[derive(Debug, Args)]
 pub struct CreateBackupArgs {
     /// Back up only this stream; can be repeated
-    #[arg(long, value_name = "STREAM")]
+    #[arg(long, value_name = "STREAM", allow_hyphen_values = true)]
     pub stream: Vec<String>,
     /// Copy every message, even if an earlier backup has it
     #[arg(long)]
@@ -379,7 +379,7 @@ pub struct RebalanceArgs {
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// Verify only this stream; can be repeated
-    #[arg(long, value_name = "STREAM")]
+    #[arg(long, value_name = "STREAM", allow_hyphen_values = true)]
     pub stream: Vec<String>,
     /// Rebuild each replica that differs from an agreeing majority
     #[arg(long)]

@@ -30,7 +30,7 @@ use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::dispatch;
 use crate::observe::state::ObservedForest;
 use crate::plan::first_declarations::foresee_refusals;
-use crate::plan::settings::enforces_local_users;
+use crate::plan::settings::{enforces_local_users, require_usable_user_names};
 use crate::plan::summary::ChangeAction;
 use crate::plan::{Operation, Plan, journal};
 use crate::transport::shell_quote;
@@ -276,6 +276,7 @@ impl ApplyOperation<'_> {
         change.executor.is_spec_unconfirmed = is_unconfirmed;
         change.executor.options.binaries.has_unconfirmed_servers = names_server && is_unconfirmed;
 
+        require_usable_user_names(&change.observed.document.spec, &self.spec)?;
         change.reset_target();
         if change.executor.is_new {
             self.add_first_operators(change)?;

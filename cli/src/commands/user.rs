@@ -39,6 +39,7 @@ use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::plan::settings::require_usable_user_names;
 use crate::plan::{Operation, journal};
 use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult, pluralize};
@@ -186,6 +187,7 @@ fn edit_spec(change: &mut Change<'_>, edit: impl FnOnce(&mut ForestSpec)) -> Res
     let document = &change.observed.document;
     let mut spec = document.spec.clone();
     edit(&mut spec);
+    require_usable_user_names(&document.spec, &spec)?;
     change.target.set_settings(spec, document.supplied_certificate.clone(), &change.observed)
 }
 

@@ -31,7 +31,7 @@ pub struct VerifyStreamsArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
     pub forest: String,
     /// Verify only this stream; can be repeated
-    #[arg(long, value_name = "STREAM")]
+    #[arg(long, value_name = "STREAM", allow_hyphen_values = true)]
     pub stream: Vec<String>,
     /// Rebuild each replica that differs from an agreeing majority
     #[arg(long)]

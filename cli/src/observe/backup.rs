@@ -101,7 +101,7 @@ impl FromStr for BackupForestArg {
 #[derive(Debug, Args)]
 pub struct BackupContentArgs {
     /// Use only this stream; can be repeated
-    #[arg(long, value_name = "STREAM")]
+    #[arg(long, value_name = "STREAM", allow_hyphen_values = true)]
     pub stream: Vec<String>,
     /// Decrypt with the age key in this file instead of your operator key
     #[arg(long, value_name = "FILE")]

@@ -300,6 +300,26 @@ impl Planner<'_> {
     }
 }
 
+/// Refuses a new user whose name every command would take for an option.
+///
+/// # Errors
+/// Fails with `usage` if `after` has such a user and `before` does not.
+pub(crate) fn require_usable_user_names(before: &ForestSpec, after: &ForestSpec) -> Result<(), CliError> {
+    let existing = before.users();
+    match after
+        .users()
+        .into_keys()
+        .find(|name| name.as_str().starts_with('-') && !existing.contains_key(name))
+    {
+        Some(name) => {
+            let message =
+                format!("commands would take the name of user {name} for an option; nothing was changed");
+            Err(CliError::usage(message).with_next("choose a name that does not start with a dash"))
+        }
+        None => Ok(()),
+    }
+}
+
 /// Returns the direction in which `user` has no subjects, if it has some in the other. nats-server's own configuration
 /// would leave that direction open.
 fn closed_direction(user: &UserSpec) -> Option<&'static str> {

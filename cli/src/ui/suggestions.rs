@@ -139,6 +139,13 @@ mod tests {
     }
 
     #[test]
+    fn server_is_named_before_the_end_of_the_options() {
+        let adapted =
+            context(ForestReach::Local("127.1.1.1:4222".parse().ok())).adapt("`nats stream info -- -a`");
+        assert_eq!(adapted, "`nats stream info --no-context --server 127.1.1.1:4222 -- -a`");
+    }
+
+    #[test]
     fn nats_command_for_an_account_names_a_context_of_the_forest() {
         let adapted = context(ForestReach::Remote).adapt("run `nats --context CONTEXT stream info A`");
         assert_eq!(adapted, "run `nats --context grove.USER stream info A`");

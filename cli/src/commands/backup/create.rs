@@ -45,7 +45,7 @@ pub struct CreateBackupArgs {
     #[arg(long, value_name = "PLACE")]
     pub to: Option<String>,
     /// Back up only this stream; can be repeated
-    #[arg(long, value_name = "STREAM")]
+    #[arg(long, value_name = "STREAM", allow_hyphen_values = true)]
     pub stream: Vec<String>,
     /// Copy every message, even if an earlier backup has it
     #[arg(long)]

@@ -8,6 +8,7 @@ use forest_core::spec::MachineProviderKind;
 use super::model::{ModelForest, Power, apply, node, plan_edit, spec};
 use crate::machines::NodeMachine;
 use crate::plan::defaults::ForestDefaults;
+use crate::plan::settings::require_usable_user_names;
 use crate::plan::summary::PlannedChange;
 use crate::plan::{Operation, Plan, Target};
 use crate::record::deployment;
@@ -107,6 +108,13 @@ fn plan_says_that_subjects_in_one_direction_leave_none_in_the_other() {
         warnings.concat().contains("users.a: it was unrestricted, but now it has no `publish`"),
         "{warnings:?}"
     );
+}
+
+#[test]
+fn only_an_existing_user_may_have_a_name_that_starts_with_a_dash() {
+    let dashed = spec("users: { -shop: {} }");
+    assert_eq!(require_usable_user_names(&spec(""), &dashed).unwrap_err().reason, Reason::Usage);
+    assert_eq!(require_usable_user_names(&dashed, &dashed), Ok(()));
 }
 
 #[test]

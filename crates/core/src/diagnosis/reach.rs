@@ -61,7 +61,8 @@ impl ForestReach {
                 ((Ipv4Addr::LOCALHOST, CLIENT_PORT).into(), Some(format!("on a running node of {forest}")))
             }
         };
-        Some(AdaptedCommand { line: format!("{line} --no-context --server {server}"), remark })
+        let (start, arguments) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
+        Some(AdaptedCommand { line: format!("{start} --no-context --server {server}{arguments}"), remark })
     }
 }
 

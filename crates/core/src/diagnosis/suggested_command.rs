@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use forest_basics::sanitize;
 
-use crate::nats::account::{DEFAULT_ACCOUNT, account_of};
+use crate::nats::account::{DEFAULT_ACCOUNT, account_of, unqualified};
 
 /// The programs whose commands are recognized.
 const PROGRAMS: [&str; 3] = ["morpheus", "forest-agent", "nats"];
@@ -96,19 +96,30 @@ pub fn adapt_commands(text: &str, adapt: impl Fn(&CommandInText<'_>) -> Option<A
 
 /// Replaces the argument `placeholder`, such as `NODE`, with `value` in the commands in `text`.
 ///
-/// Clients choose the names of streams, and nodes report their own ids. A value that a shell or an option parser could
-/// interpret is therefore not filled in.
+/// Clients choose the names of streams, and nodes report their own ids. A value that a shell could interpret is
+/// therefore not filled in. One that looks like an option is filled in only for `nats`, after `--`.
 #[must_use]
 pub fn fill_placeholder(text: &str, placeholder: &str, value: &str) -> String {
-    if !is_plain_argument(value) || value.starts_with('-') {
+    if !is_plain_argument(value) {
         return text.to_owned();
     }
+    let looks_like_option = value.starts_with('-') || unqualified(value).starts_with('-');
     adapt_commands(text, |command| {
         // The `nats` tool takes no forest, but a stream may have that name.
-        if placeholder == "FOREST" && command.line.starts_with("nats ") {
+        let is_nats = command.line.starts_with("nats ");
+        if placeholder == "FOREST" && is_nats || looks_like_option && !is_nats {
             return None;
         }
-        let words = command.line.split(' ').map(|word| if word == placeholder { value } else { word });
+
+        let mut words: Vec<_> = command.line.split(' ').collect();
+        if looks_like_option && !words.contains(&"--") {
+            let start = words.iter().position(|word| *word == placeholder)?;
+            let count = words[start..].iter().take_while(|word| !word.starts_with('-')).count();
+            let arguments: Vec<_> = words.drain(start..start + count).collect();
+            words.push("--");
+            words.extend(arguments);
+        }
+        let words = words.into_iter().map(|word| if word == placeholder { value } else { word });
         Some(words.collect::<Vec<_>>().join(" ").into())
     })
 }
@@ -232,9 +243,24 @@ mod tests {
     fn placeholder_is_filled_only_in_commands_and_only_with_a_plain_value() {
         let text = "STREAM is full; run `nats stream purge STREAM`";
         assert_eq!(fill_placeholder(text, "STREAM", "LOGS"), "STREAM is full; run `nats stream purge LOGS`");
-        for hostile in ["$(reboot)", "a;b", "--force", ""] {
+        for hostile in ["$(reboot)", "a;b", ""] {
             assert_eq!(fill_placeholder(text, "STREAM", hostile), text);
         }
+    }
+
+    #[test]
+    fn name_that_looks_like_an_option_follows_the_end_of_the_options() {
+        let text =
+            fill_placeholder("`nats consumer reset STREAM CONSUMER --sequence 3`", "STREAM", "--force");
+        assert_eq!(
+            fill_placeholder(&text, "CONSUMER", "-c"),
+            "`nats consumer reset --sequence 3 -- --force -c`"
+        );
+        assert_eq!(
+            fill_placeholder("`nats stream info STREAM`", "STREAM", "a/-b"),
+            "`nats stream info -- a/-b`"
+        );
+        assert_eq!(fill_placeholder("`morpheus logs FOREST`", "FOREST", "-x"), "`morpheus logs FOREST`");
     }
 
     #[test]

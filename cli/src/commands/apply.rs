@@ -388,7 +388,8 @@ impl ApplyOperation<'_> {
     }
 
     async fn edit_new_forest(&self, change: &mut Change<'_>) -> Result<(), CliError> {
-        require_no_refusals(&change.executor, &foresee_refusals(&self.spec), "nothing was changed")?;
+        require_no_refusals(&change.executor, &foresee_refusals(&self.spec), "nothing was changed")
+            .map_err(|error| error.with_next("correct the spec, and apply it again"))?;
 
         let engine = self.spec.engine.clone();
         let binaries = &mut change.executor.options.binaries;

@@ -184,14 +184,11 @@ impl Planner<'_> {
             if let Some(warning) = user.destruction_warning() {
                 self.warn(format!("{key}: {warning}"));
             }
-            if let Some(direction) = closed_direction(user) {
-                let remark = format!(
-                    "it has no `{direction}`, which allows no subject; `{direction}: [\">\"]` allows all"
-                );
+            if let Some(remark) = describe_closed_direction(user) {
                 if earlier_users.get(name).is_some_and(|(_, earlier)| earlier.unrestricted) {
-                    self.warn(format!("{key}: it was unrestricted, but now {remark}"));
+                    self.warn(format!("{key}: it was unrestricted, but {remark}"));
                 } else if !user.has_grants_besides_subjects() {
-                    notes.push(remark);
+                    notes.push(remark.to_owned());
                 }
             }
             if user.may_do_nothing() {
@@ -320,12 +317,12 @@ pub(crate) fn require_usable_user_names(before: &ForestSpec, after: &ForestSpec)
     }
 }
 
-/// Returns the direction in which `user` has no subjects, if it has some in the other. nats-server's own configuration
+/// Describes the direction in which `user` has no subjects, if it has some in the other. nats-server's own configuration
 /// would leave that direction open.
-fn closed_direction(user: &UserSpec) -> Option<&'static str> {
+fn describe_closed_direction(user: &UserSpec) -> Option<&'static str> {
     match (user.publish.allow.is_empty(), user.subscribe.allow.is_empty()) {
-        (true, false) => Some("publish"),
-        (false, true) => Some("subscribe"),
+        (true, false) => Some("without `publish`, it may publish to none of your subjects"),
+        (false, true) => Some("without `subscribe`, it may subscribe only to its inbox"),
         _ => None,
     }
 }

@@ -97,15 +97,12 @@ fn plan_says_that_subjects_in_one_direction_leave_none_in_the_other() {
     let mut forest = ModelForest::of(1);
     let summary =
         plan(&forest, "users: { a: { publish: [b] }, c: { publish: [b], consume: [A/c] } }").unwrap().summary;
-    assert_eq!(
-        summary.notes,
-        ["users.a: it has no `subscribe`, which allows no subject; `subscribe: [\">\"]` allows all"]
-    );
+    assert_eq!(summary.notes, ["users.a: without `subscribe`, it may subscribe only to its inbox"]);
 
     forest.document.spec = spec("users: { a: { unrestricted: true } }");
     let warnings = plan(&forest, "users: { a: { subscribe: [b] } }").unwrap().summary.warnings;
     assert!(
-        warnings.concat().contains("users.a: it was unrestricted, but now it has no `publish`"),
+        warnings.concat().contains("users.a: it was unrestricted, but without `publish`"),
         "{warnings:?}"
     );
 }

@@ -167,7 +167,7 @@ enum CertificateProblem {
 impl CertificateProblem {
     fn next_step(&self) -> Option<&'static str> {
         match self {
-            Self::NoKey => Some("`openssl pkey -in FILE -out NEW.pem` removes a passphrase"),
+            Self::NoKey => Some("if it has a passphrase, run `openssl pkey -in FILE -out NEW.pem`"),
             Self::UnsupportedKey => Some("use ECDSA with P-256 or P-384, or RSA with 2048 to 4096 bits"),
             Self::NoAlternativeName => {
                 Some("with openssl, add `-addext subjectAltName=DNS:NAME` or `IP:ADDRESS`")

@@ -41,6 +41,12 @@ pub fn read_variables(
             guard.check_variable(line.name, line.value())?;
             set(line.name, line.value().into());
         }
+
+        // With only carriage returns as line endings, a comment would hide all that follows it.
+        if let Some(index) = text.expose().lines().position(|line| line.trim().contains('\r')) {
+            let error = line_error((index + 1, "contains a carriage return, which does not end a line here"));
+            return Err(error.with_next("save the file with Unix line endings"));
+        }
     }
 
     for name in names {
@@ -150,6 +156,11 @@ mod tests {
             let variables = read_file(&format!("\u{feff}KEY={written}\r\n")).unwrap();
             assert_eq!(variables, [("KEY".to_owned(), value.into())]);
         }
+    }
+
+    #[test]
+    fn comment_does_not_hide_the_variables_after_a_carriage_return() {
+        assert!(read_file("# shop\rKEY=1\r").unwrap_err().message.contains("carriage return"));
     }
 
     #[test]

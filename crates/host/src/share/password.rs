@@ -1,5 +1,6 @@
 //! Reads the share's password from a file that only its owner can read, and returns it as a secret.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use forest_basics::fault::Fault;
@@ -10,8 +11,8 @@ use crate::atomic_file::{SecretFileError, read_secret_file};
 
 /// Maximum password length that cifs accepts, in bytes.
 const MAX_PASSWORD_BYTES: usize = 512;
-/// Maximum size of the file, in bytes.
-const MAX_FILE_BYTES: usize = 4096;
+/// Maximum size of the file in bytes, with a byte order mark and a Windows line ending.
+const MAX_FILE_BYTES: usize = MAX_PASSWORD_BYTES + 5;
 
 /// Reads the share's password in `path`, without its trailing newline.
 ///
@@ -24,10 +25,13 @@ pub(super) fn read(path: &Path) -> Result<Secret, Fault> {
         Fault::new(Reason::SharePasswordFile, message)
     };
 
+    let too_long = || fault(&format!("exceeds the CIFS password limit of {MAX_PASSWORD_BYTES} bytes"));
+
     let text = read_secret_file(path, MAX_FILE_BYTES).map_err(|err| match err {
         SecretFileError::Missing => {
             fault("is missing: create it with mode 0600 and write the password to it")
         }
+        SecretFileError::Unreadable(err) if err.kind() == ErrorKind::FileTooLarge => too_long(),
         err => fault(&err.to_string()),
     })?;
     let line = text.expose().strip_suffix('\n').unwrap_or(text.expose());
@@ -37,7 +41,7 @@ pub(super) fn read(path: &Path) -> Result<Secret, Fault> {
         return Err(fault("is empty: write the password to it"));
     }
     if line.len() > MAX_PASSWORD_BYTES {
-        return Err(fault(&format!("exceeds the CIFS password limit of {MAX_PASSWORD_BYTES} bytes")));
+        return Err(too_long());
     }
     if line.contains(['\0', '\n']) {
         return Err(fault("must contain exactly one line of text"));

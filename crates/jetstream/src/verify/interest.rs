@@ -34,7 +34,7 @@ pub(super) enum SequenceComparison {
     TooLarge,
 }
 
-impl StreamVerifier {
+impl StreamVerifier<'_> {
     /// Compares the replicas of the interest stream `name`, of which `info` is a recent report.
     ///
     /// Afterwards, its leader is the same as before, unless that has a gap.
@@ -72,13 +72,17 @@ impl StreamVerifier {
         let stream = self.stream(name)?;
         let is_on_record = !stream.replicas_to_rebuild().is_empty();
         Ok(is_on_record
-            || self.first_inventory.stream(name).is_none_or(|earlier| stream.may_have_gap_since(earlier)))
+            || self
+                .shared
+                .first_inventory
+                .stream(name)
+                .is_none_or(|earlier| stream.may_have_gap_since(earlier)))
     }
 
     async fn wait_until_comparable(&mut self, name: &str) -> Result<InventoryStream, StreamVerifyError> {
         let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
         loop {
-            self.inventory = self.observer.inventory().await?;
+            self.renew_inventory().await?;
             let stream = self.stream(name)?;
             if stream.can_compare_sequences() {
                 return Ok(stream.clone());
@@ -204,9 +208,9 @@ impl StreamVerifier {
         let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
         loop {
             let outcome = if stream.has_sources() && !self.leads(stream, node).await {
-                self.leaders.transfer_with_sources(&self.nats, name, node).await
+                self.shared.leaders.transfer_with_sources(self.nats, name, node).await
             } else {
-                self.leaders.transfer(&self.nats, GroupName::stream(name), node).await
+                self.shared.leaders.transfer(self.nats, GroupName::stream(name), node).await
             };
             // A request fails during an election, so an error is no reason to give up.
             if matches!(outcome, Ok(TransferOutcome::Confirmed)) {

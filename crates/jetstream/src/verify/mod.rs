@@ -6,18 +6,19 @@
 //!            └────────────────────────────── repair (once) ◄────────────────────────────┘
 //! ```
 //!
-//! It holds one batch of messages for each replica, whatever the size of the stream. Reading would consume the messages of
+//! It reads in batches, several small streams at once and a large one alone. Reading would consume the messages of
 //! other streams, so it compares a work queue by its counts, and an interest stream by its sequence numbers. Without a repair,
 //! it only records failed replicas in a stream's metadata, and lets each replica of an interest stream lead for a moment.
 
 mod interest;
+mod pacing;
 mod reader;
 mod repair;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -29,8 +30,9 @@ use forest_core::streams::verification::{
     StreamVerification, VerificationOutcome, VerificationReport,
 };
 use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInventory};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use interest::SequenceComparison;
+use pacing::{Throttle, VerificationProgress, WorkBudget};
 use reader::{ReplicaReader, TemporaryConsumers};
 
 use crate::client::NatsClient;
@@ -55,12 +57,6 @@ const LISTING_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive attempts to read the replicas that may fail without comparing a single message.
 const MAX_FRUITLESS_ATTEMPTS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Ratio of a throttled comparison's pauses to its work.
-const THROTTLE_FACTOR: u32 = 4;
-/// Upper limit of such a pause. It is far below the time after which the servers delete an idle reader.
-const MAX_THROTTLE_PAUSE: Duration = Duration::from_secs(5);
-/// Minimum interval between two progress reports about the same step.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The details of a stream that cannot be read.
 const COUNTS_ONLY: &str = "the message counts were compared, but not the contents";
@@ -75,7 +71,7 @@ pub struct VerificationOptions<'a> {
     pub repair: bool,
     /// Whether a repair may discard messages that the majority lacks.
     pub accept_data_loss: bool,
-    /// Whether to pause between batches, so that the servers spend about a fifth of the time on the comparison.
+    /// Whether to take one stream at a time and to pause, so that the servers spend about a fifth of the time on it.
     pub is_throttled: bool,
 }
 
@@ -96,7 +92,7 @@ enum StreamVerifyError {
     Stalled(String),
 }
 
-/// Verifies the selected streams one after the other, and passes a line to `progress` every few seconds.
+/// Verifies the selected streams, and passes a line to `progress` every few seconds.
 ///
 /// # Errors
 /// Fails if `observer` fails, or if a selected stream does not exist. A failure that concerns
@@ -123,27 +119,35 @@ pub async fn verify_streams(
         ));
     }
 
-    let progress =
-        VerificationProgress { print: progress, prefix: String::new(), printed_at: Instant::now() };
-    let working_since = if options.is_throttled { Some(Instant::now()) } else { None };
-    let throttle = Throttle { working_since };
-    let first_inventory = Arc::clone(&inventory);
-    let mut verifier = StreamVerifier {
-        nats,
+    let shared = &SharedVerification {
+        first_inventory: Arc::clone(&inventory),
+        latest_inventory: Mutex::new(inventory),
         leaders: LeaderMover::default(),
-        observer,
-        first_inventory,
-        inventory,
-        progress,
-        throttle,
     };
+    let budget = &WorkBudget::new();
+    let nats = &nats;
+    let observer = &observer;
+    let total = names.len();
+    let verifications = names.iter().enumerate().map(|(index, name)| async move {
+        // A repair moves replicas, and a throttled verification must leave the servers to the clients.
+        let must_be_alone = options.repair || options.is_throttled;
+        let contents = shared.first_inventory.stream(name).and_then(|stream| stream.contents);
+        let _share = budget.admit(if must_be_alone { None } else { contents }).await;
 
-    let mut streams = Vec::new();
-    for (number, name) in (1..).zip(&names) {
-        verifier.progress.prefix =
-            format!("{} ({number} of {})", name.replace(char::is_control, "?"), names.len());
-        streams.push(verifier.verify_and_repair(name, options).await);
-    }
+        let mut verifier = StreamVerifier {
+            nats,
+            observer,
+            shared,
+            inventory: shared.latest_inventory(),
+            progress: VerificationProgress::new(progress, name, index + 1, total),
+            throttle: Throttle::new(options.is_throttled),
+        };
+        // The box keeps the futures of the waiting streams small.
+        let result = Box::pin(verifier.verify_and_repair(name, options)).await;
+        verifier.throttle.pause().await;
+        result
+    });
+    let streams = join_all(verifications).await;
     Ok(VerificationReport { listing_error, streams })
 }
 
@@ -162,43 +166,6 @@ fn has_damage(replicas: &[ReplicaVerification]) -> bool {
     replicas.iter().any(ReplicaVerification::is_damaged)
 }
 
-/// Prints the progress of the current stream.
-struct VerificationProgress {
-    print: fn(&str),
-    prefix: String,
-    printed_at: Instant,
-}
-
-impl VerificationProgress {
-    fn announce(&mut self, message: &str) {
-        (self.print)(&format!("{}: {message}", self.prefix));
-        self.printed_at = Instant::now();
-    }
-
-    /// Prints `message` unless another one was printed recently.
-    fn update(&mut self, message: &str) {
-        if self.printed_at.elapsed() >= PROGRESS_INTERVAL {
-            self.announce(message);
-        }
-    }
-}
-
-/// Slows a comparison down in proportion to the time that its work takes, so it yields more on a busy forest.
-struct Throttle {
-    /// The end of the last pause, or `None` if the comparison is not throttled.
-    working_since: Option<Instant>,
-}
-
-impl Throttle {
-    #[expect(clippy::disallowed_methods, reason = "the pause limits the load on the servers")]
-    async fn pause(&mut self) {
-        if let Some(since) = &mut self.working_since {
-            tokio::time::sleep((since.elapsed() * THROTTLE_FACTOR).min(MAX_THROTTLE_PAUSE)).await;
-            *since = Instant::now();
-        }
-    }
-}
-
 /// How much of a stream was compared.
 enum Coverage {
     Complete,
@@ -208,18 +175,38 @@ enum Coverage {
     Failed(String),
 }
 
-struct StreamVerifier {
-    nats: NatsClient,
-    observer: Arc<dyn ClusterObserver>,
+/// The state that the verifiers of all streams share.
+struct SharedVerification {
     first_inventory: Arc<StreamInventory>,
-    /// The latest inventory. It is renewed only when it is too old for a stream, because it covers the whole forest.
-    inventory: Arc<StreamInventory>,
-    progress: VerificationProgress,
-    throttle: Throttle,
+    latest_inventory: Mutex<Arc<StreamInventory>>,
     leaders: LeaderMover,
 }
 
-impl StreamVerifier {
+impl SharedVerification {
+    fn latest_inventory(&self) -> Arc<StreamInventory> {
+        Arc::clone(&self.latest_inventory.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Verifies one stream.
+struct StreamVerifier<'a> {
+    nats: &'a NatsClient,
+    observer: &'a Arc<dyn ClusterObserver>,
+    shared: &'a SharedVerification,
+    /// The inventory by which the stream is judged. It is renewed only when it is too old, because it covers the whole forest.
+    inventory: Arc<StreamInventory>,
+    progress: VerificationProgress,
+    throttle: Throttle,
+}
+
+impl StreamVerifier<'_> {
+    async fn renew_inventory(&mut self) -> NatsResult<()> {
+        self.inventory = self.observer.inventory().await?;
+        let mut latest = self.shared.latest_inventory.lock().unwrap_or_else(PoisonError::into_inner);
+        *latest = Arc::clone(&self.inventory);
+        Ok(())
+    }
+
     async fn verify_and_repair(
         &mut self,
         name: &str,
@@ -304,7 +291,7 @@ impl StreamVerifier {
 
         // Every request would only time out. The inventory may be old, so it is renewed before giving up.
         if self.check_leaders(name).is_err() {
-            self.inventory = self.observer.inventory().await?;
+            self.renew_inventory().await?;
             self.check_leaders(name)?;
         }
 
@@ -359,16 +346,16 @@ impl StreamVerifier {
         let failed = nodes.iter().map(String::as_str).collect();
         if failed != failed_replicas(&info.config.metadata) {
             self.record_failed_replicas(name, &failed).await?;
-            self.inventory = self.observer.inventory().await?;
+            self.renew_inventory().await?;
         }
         Ok(())
     }
 
     /// Renews the inventory if it is still the first one.
     async fn ensure_second_inventory(&mut self) -> NatsResult<()> {
-        if Arc::ptr_eq(&self.first_inventory, &self.inventory) {
+        if Arc::ptr_eq(&self.shared.first_inventory, &self.inventory) {
             Poller::without_timeout(SECOND_INVENTORY_DELAY).pause().await;
-            self.inventory = self.observer.inventory().await?;
+            self.renew_inventory().await?;
         }
         Ok(())
     }
@@ -381,7 +368,7 @@ impl StreamVerifier {
         }
 
         Poller::without_timeout(COUNT_CONFIRMATION_DELAY).pause().await;
-        self.inventory = self.observer.inventory().await?;
+        self.renew_inventory().await?;
         Ok(self.stream(name)?.judge_by_counts())
     }
 
@@ -410,7 +397,7 @@ impl StreamVerifier {
                 let Some(disputed) = comparison.disputed_sequences() else { break };
                 self.progress.announce("reading the disputed messages again");
                 Poller::without_timeout(delay).pause().await;
-                self.inventory = self.observer.inventory().await?;
+                self.renew_inventory().await?;
                 self.wait_for_replicas(name).await?;
 
                 // Each server applies the limits by itself, and a replica with a gap has room for older messages.
@@ -519,7 +506,7 @@ impl StreamVerifier {
                 poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
             }
             poller.pause_or(StreamVerifyError::Stalled(condition)).await?;
-            self.inventory = self.observer.inventory().await?;
+            self.renew_inventory().await?;
         }
     }
 

@@ -15,7 +15,7 @@ use crate::mover::{
     find_obstacle_to_growth,
 };
 
-impl StreamVerifier {
+impl StreamVerifier<'_> {
     /// Replaces the replicas that `plan` discards. If it fails or is killed, the agents restore the replica counts.
     pub(super) async fn rebuild(
         &mut self,
@@ -41,7 +41,7 @@ impl StreamVerifier {
 
         // One mover holds the stream throughout, so that no agent scales it up in between.
         let mut mover =
-            ReplicaMover::new(self.nats.clone(), Arc::clone(&self.observer), ReplicaMoverOptions::default());
+            ReplicaMover::new(self.nats.clone(), Arc::clone(self.observer), ReplicaMoverOptions::default());
         self.reach(&mut mover, name, intact).await?;
         let no_nodes = [].into();
         Poller::new(STALL_TIMEOUT, POLL_INTERVAL)
@@ -49,7 +49,7 @@ impl StreamVerifier {
             .await?;
         self.reach(&mut mover, name, complete).await?;
 
-        self.inventory = self.observer.inventory().await?;
+        self.renew_inventory().await?;
         Ok(())
     }
 

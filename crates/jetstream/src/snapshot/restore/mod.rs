@@ -12,6 +12,7 @@ mod adjustments;
 mod confirm;
 mod displaced;
 pub(super) mod plan;
+mod proposals;
 mod replicate;
 pub(super) mod send;
 mod sourcing_consumers;
@@ -33,6 +34,7 @@ use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, RestoreRe
 use forest_core::streams::{InventoryCompleteness, StreamContents, format_count, format_name_list};
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
@@ -67,6 +69,8 @@ pub struct PreparedRestore {
     overwrite: bool,
     /// The nodes that were already down when the restore was planned.
     down_nodes: Vec<String>,
+    /// The time from which the replaced streams can be deleted, because another restore may have just ended.
+    deletable_at: Instant,
 }
 
 /// Plans the restore of `records` into the accounts that `nats` reaches. `varz` describes the server to which that is connected.
@@ -141,7 +145,13 @@ pub async fn prepare_restore(
     if plan.blockers.is_empty() {
         displaced::add_counts(&mut plan, &nats, records, &destination.inventory).await;
     }
-    Ok(PreparedRestore { nats, observer, plan, steps, overwrite, down_nodes })
+
+    let RestoreDestination { inventory, existing, now, .. } = &destination;
+    let deleted = steps.iter().flat_map(|step| &step.delete_first);
+    let delays =
+        deleted.map(|name| proposals::remaining_period(inventory.stream(name), existing.get(name), *now));
+    let deletable_at = Instant::now() + delays.max().unwrap_or_default();
+    Ok(PreparedRestore { nats, observer, plan, steps, overwrite, down_nodes, deletable_at })
 }
 
 impl PreparedRestore {
@@ -169,10 +179,8 @@ impl PreparedRestore {
     ) -> Result<(), Fault> {
         self.require_no_blockers()?;
 
-        // Another restore may have just ended. A wait after the safety backup would leave more messages out of that.
-        if self.steps.iter().any(|step| !step.delete_first.is_empty()) {
-            stream::wait_for_consumer_proposals().await;
-        }
+        // A wait after the safety backup would leave more messages out of that.
+        proposals::wait_until(self.deletable_at).await;
 
         if self.replaced_streams().is_empty() {
             return Ok(());

@@ -9,10 +9,12 @@ use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
 use futures::{StreamExt as _, stream};
 use serde_json::json;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::confirm::{StreamFailures, check_contents, wait_for_consumers, wait_for_replicas};
 use super::plan::{StreamRestoreStep, with_replica_count};
+use super::proposals;
 use super::replicate::add_replicas;
 use super::send::send_snapshot;
 use crate::client::NatsClient;
@@ -39,13 +41,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ABANDONED_RESTORE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The wildcard for the id in the subject of an unfinished stream.
 const ANY_RESTORE: &str = "*";
-
-/// Waits until a stream that has just been restored can be deleted. Its consumers would otherwise appear on the next stream
-/// of that name (`findings/nats-server-puts-restored-consumers-on-the-next-stream-of-that-name.sh`).
-#[expect(clippy::disallowed_methods, reason = "nothing shows when the server has stopped proposing them")]
-pub(super) async fn wait_for_consumer_proposals() {
-    tokio::time::sleep(Duration::from_millis(5500)).await;
-}
 
 /// Restores streams into the server or cluster behind `nats`.
 pub(crate) struct StreamRestorer<'a> {
@@ -193,8 +188,8 @@ impl StreamRestorer<'_> {
     /// Deletes what the `attempts` have left of their streams. A stream that has been opened to clients, or that a client
     /// has created since, is kept. So is an unavailable mirror, which could be either.
     async fn discard(&self, attempts: &[&mut RestoreAttempt<'_>]) {
-        if !attempts.is_empty() {
-            wait_for_consumer_proposals().await;
+        if self.observer.is_some() && attempts.iter().any(|attempt| !attempt.sent.consumers.is_empty()) {
+            proposals::wait_until(Instant::now() + proposals::PROPOSAL_PERIOD).await;
         }
         let discard = async |name: &str, id: &str| {
             // A mirror has no subjects.

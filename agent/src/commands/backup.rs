@@ -6,7 +6,9 @@ use std::sync::Arc;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
-use forest_core::backup::{BackupManifest, PendingBackup, StoragePermissions, WritableRepository};
+use forest_core::backup::{
+    BackupManifest, PendingBackup, StoragePermissions, WritableRepository, map_concurrently,
+};
 use forest_core::backup_location::BackupId;
 use forest_core::output::NodeBackupOutput;
 use forest_core::rpc::{
@@ -295,18 +297,22 @@ pub(super) fn verify_snapshots(
     let open_file = file_opener(None, caller);
     let source = &EncryptedSnapshots::new(snapshots, open_file);
 
+    let readings = map_concurrently(snapshots, |snapshot| match source.read_record(snapshot) {
+        Err(fault) if fault.reason != Reason::BackupCorrupt => Err(fault),
+        reading => Ok(reading),
+    })?;
+
     let mut records = Vec::new();
     let mut results = Vec::new();
-    for snapshot in source.snapshots {
-        match source.read_record(snapshot) {
+    for (snapshot, reading) in snapshots.iter().zip(readings) {
+        match reading {
             Ok(record) => records.push(record),
-            Err(fault) if fault.reason == Reason::BackupCorrupt => results.push(SnapshotVerification {
+            Err(fault) => results.push(SnapshotVerification {
                 name: snapshot.stream.name.clone(),
                 messages: 0,
                 consumers: 0,
                 problem: Some(fault.message),
             }),
-            Err(fault) => return Err(fault.into()),
         }
     }
 

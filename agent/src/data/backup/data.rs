@@ -11,14 +11,15 @@ use forest_jetstream::client::{AccountLogins, NatsClient};
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::snapshot::restore::{self, PreparedRestore};
 use forest_jetstream::snapshot::{self, ProgressCallback, SnapshotSource, StreamBackupRecord};
+use futures::future::try_join_all;
 
 use super::temp_server::{TempNatsServer, TempServerOptions};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The only account of the server on which a backup is verified.
-const VERIFY_ACCOUNT: &str = "verify";
+/// Maximum number of streams that are verified at once, each in an account of its own.
+const VERIFY_ACCOUNTS: usize = 32;
 
 /// Connects to the node's own server with a client that reaches the accounts in `logins` too, or fails with `reason`.
 pub async fn connect(
@@ -60,9 +61,12 @@ pub async fn verify_snapshots(
     progress: ProgressCallback<'_>,
 ) -> Result<Vec<SnapshotVerification>, Fault> {
     let mut options = TempServerOptions::default();
-    options.accounts.insert(VERIFY_ACCOUNT.to_owned(), "enabled".into());
+    let names: Vec<_> =
+        (0..records.len().clamp(1, VERIFY_ACCOUNTS)).map(|number| format!("verify{number}")).collect();
+    options.accounts.extend(names.iter().map(|name| (name.clone(), "enabled".into())));
     let server = TempNatsServer::start(server_binary, scratch_dir, options).await?;
-    let nats = server.connect(VERIFY_ACCOUNT).await?;
-    let results = snapshot::verify_snapshots(&nats, server.store_dir(), records, source, progress).await;
+    let accounts = try_join_all(names.iter().map(|name| server.connect(name))).await?;
+
+    let results = snapshot::verify_snapshots(&accounts, server.store_dir(), records, source, progress).await;
     results.map_err(|err| server.fault_with_log_tail(&format!("the temporary server failed: {err}")))
 }

@@ -1,6 +1,8 @@
 //! `morpheus backup verify`. It runs forest-agent and nats-server on this machine, so it shows that a backup can be
 //! restored without anything from the forest. `--checksums-only` runs neither, and therefore works on every system.
 
+use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 
@@ -11,7 +13,7 @@ use forest_basics::fault::Fault;
 use forest_basics::platform::{self, OperatingSystem};
 use forest_basics::reason::Reason;
 use forest_core::backup::{
-    BackedUpDocument, BackedUpStream, BackupRepository, BackupSummary, SnapshotFileKind,
+    BackedUpDocument, BackedUpStream, BackupRepository, BackupSummary, SnapshotFileKind, map_concurrently,
 };
 use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::{SUBCOMMAND, VerifySnapshots};
@@ -92,21 +94,36 @@ pub(super) async fn run(args: &VerifyBackupArgs, cx: &CliCommandContext<'_>) -> 
     let other_signer = check_document(&backup)?;
 
     let mut results = if args.checksums_only || backup.snapshots.is_empty() {
-        backup.snapshots.iter().map(|snapshot| compare_checksums(repository, &snapshot.stream)).collect()
+        let Ok(results) = map_concurrently(&backup.snapshots, |snapshot| {
+            Ok::<_, Infallible>(compare_checksums(repository, &snapshot.stream))
+        });
+        results
     } else {
         args.restore_locally(&backup, cx).await?
     };
-
-    // A restore does not read the metadata file. The other files have been compared with their digests by now.
-    for stream in &manifest.streams {
-        let sound = results.iter_mut().find(|result| result.name == stream.name && result.problem.is_none());
-        let Some(result) = sound else { continue };
-        let check =
-            repository.copy_checked(&stream.path(SnapshotFileKind::Metadata), stream.metadata, io::sink());
-        result.problem = check.err().map(|err| err.message);
-    }
+    check_metadata(repository, &manifest.streams, &mut results);
 
     Ok(args.build_output(&backup, &results, other_signer.as_ref()))
+}
+
+/// Compares the metadata file of each sound stream in `results` with its digest. A restore does not read that file.
+fn check_metadata(
+    repository: &BackupRepository,
+    streams: &[BackedUpStream],
+    results: &mut [SnapshotVerification],
+) {
+    let streams: BTreeMap<_, _> = streams.iter().map(|stream| (stream.name.as_str(), stream)).collect();
+    let check = |result: &SnapshotVerification| {
+        let stream = streams.get(result.name.as_str()).filter(|_| result.problem.is_none())?;
+        repository.copy_checked(&stream.path(SnapshotFileKind::Metadata), stream.metadata, io::sink()).err()
+    };
+
+    let Ok(faults) = map_concurrently(results, |result| Ok::<_, Infallible>(check(result)));
+    for (result, fault) in results.iter_mut().zip(faults) {
+        if let Some(fault) = fault {
+            result.problem = Some(fault.message);
+        }
+    }
 }
 
 /// Compares the files that a restore of `stream` would read with their digests.

@@ -1,15 +1,16 @@
 //! Proves that snapshots can be restored, by restoring each into a temporary server and comparing the result.
 //!
-//! The server holds one stream at a time. So it needs space only for the largest and for a snapshot of it, and no mirror
-//! or source adds messages.
+//! Each of the server's accounts holds one stream at a time, so no mirror or source adds messages. Only small streams are
+//! verified side by side, so the server needs space only for the largest and for a snapshot of it.
 
 use std::fs::File;
-use std::io::{Seek as _, Write as _};
+use std::io::{self, Read, Seek as _, Write as _};
 use std::path::Path;
 
 use forest_core::nats::account::unqualified;
 use forest_core::nats::monitor::StreamConfig;
 use forest_core::streams::restore::{SnapshotVerification, TransferStage};
+use futures::future::try_join_all;
 use tokio_util::sync::CancellationToken;
 
 use super::format::archive;
@@ -23,35 +24,71 @@ use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord}
 use crate::client::NatsClient;
 use crate::error::NatsServerRequestError;
 
-/// Restores each of `records` into the empty standalone server behind `nats`, and deletes it again. `scratch_dir` must
-/// have room for the largest snapshot.
+/// Maximum size in bytes of a stream that is verified beside others. Its snapshot is in memory meanwhile.
+const MAX_SMALL_STREAM_BYTES: u64 = 1 << 20;
+
+/// Restores each of `records` into an empty standalone server, and deletes it again. `accounts` has a client for at least
+/// one of its accounts. `scratch_dir` must have room for the largest snapshot.
 ///
 /// # Errors
 /// Fails if the server stops responding. A failure that concerns one stream is part of the result.
 pub async fn verify_snapshots(
-    nats: &NatsClient,
+    accounts: &[NatsClient],
     scratch_dir: &Path,
     records: &[StreamBackupRecord],
     source: &dyn SnapshotSource,
     progress: ProgressCallback<'_>,
 ) -> Result<Vec<SnapshotVerification>, NatsServerRequestError> {
-    let cancel = CancellationToken::new();
+    let (small, mut alone): (Vec<_>, Vec<_>) = records.iter().partition(|record| {
+        record.contents.bytes.max(source.prefetch_bytes(&record.name)) <= MAX_SMALL_STREAM_BYTES
+    });
+
     let mut results = Vec::new();
-    for record in records {
-        // The server has only one account.
-        let source = &SingleSnapshot { source, stream: &record.name };
-        let restorer = StreamRestorer { nats, observer: None, source, progress, cancel: &cancel };
-        let local = StreamBackupRecord { name: unqualified(&record.name).to_owned(), ..record.clone() };
-        let result = verify_snapshot(&restorer, &local, scratch_dir).await;
-        results.push(SnapshotVerification {
-            name: record.name.clone(),
-            messages: result.as_ref().copied().unwrap_or_default(),
-            consumers: record.consumers.len(),
-            problem: result.err().map(|err| err.to_string()),
+    for batch in small.chunks(accounts.len()) {
+        source.prefetch(&batch.iter().map(|record| record.name.as_str()).collect::<Vec<_>>());
+        let mut loaded = Vec::new();
+        for record in batch {
+            match LoadedSnapshot::read(source, &record.name) {
+                Ok(snapshot) => loaded.push((record, snapshot)),
+                // One damaged file fails the prefetch of all, so only an attempt of its own shows which stream has it.
+                Err(_) => alone.push(record),
+            }
+        }
+
+        let verifications = accounts.iter().zip(&loaded).map(|(nats, (record, snapshot))| {
+            verify_and_delete(nats, scratch_dir, record, snapshot, progress)
         });
-        nats.delete_stream(&local.name).await?;
+        results.extend(try_join_all(verifications).await?);
     }
+
+    for record in alone {
+        let snapshot = SingleSnapshot { source, stream: &record.name };
+        results.push(verify_and_delete(&accounts[0], scratch_dir, record, &snapshot, progress).await?);
+    }
+    results.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(results)
+}
+
+/// Verifies `snapshot`, which must open under any name, in the empty account of `nats`.
+async fn verify_and_delete(
+    nats: &NatsClient,
+    scratch_dir: &Path,
+    record: &StreamBackupRecord,
+    snapshot: &dyn SnapshotSource,
+    progress: ProgressCallback<'_>,
+) -> Result<SnapshotVerification, NatsServerRequestError> {
+    let cancel = &CancellationToken::new();
+    let restorer = StreamRestorer { nats, observer: None, source: snapshot, progress, cancel };
+    let local = StreamBackupRecord { name: unqualified(&record.name).to_owned(), ..record.clone() };
+    let result = verify_snapshot(&restorer, &local, scratch_dir).await;
+    nats.delete_stream(&local.name).await?;
+
+    Ok(SnapshotVerification {
+        name: record.name.clone(),
+        messages: result.as_ref().copied().unwrap_or_default(),
+        consumers: record.consumers.len(),
+        problem: result.err().map(|err| err.to_string()),
+    })
 }
 
 /// The snapshot of `stream` in `source`, under any name.
@@ -61,8 +98,25 @@ struct SingleSnapshot<'a> {
 }
 
 impl SnapshotSource for SingleSnapshot<'_> {
-    fn open(&self, _: &str) -> std::io::Result<Box<dyn std::io::Read + '_>> {
+    fn open(&self, _: &str) -> io::Result<Box<dyn Read + '_>> {
         self.source.open(self.stream)
+    }
+}
+
+/// A snapshot in memory, under any name.
+struct LoadedSnapshot(Vec<u8>);
+
+impl LoadedSnapshot {
+    fn read(source: &dyn SnapshotSource, stream: &str) -> io::Result<Self> {
+        let mut bytes = Vec::new();
+        source.open(stream)?.read_to_end(&mut bytes)?;
+        Ok(Self(bytes))
+    }
+}
+
+impl SnapshotSource for LoadedSnapshot {
+    fn open(&self, _: &str) -> io::Result<Box<dyn Read + '_>> {
+        Ok(Box::new(self.0.as_slice()))
     }
 }
 

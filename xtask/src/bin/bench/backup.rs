@@ -65,13 +65,13 @@ struct BareMeasurements {
     restore: Vec<Duration>,
 }
 
-fn number_from(variable: &str, default: usize) -> anyhow::Result<usize> {
+pub(crate) fn number_from(variable: &str, default: usize) -> anyhow::Result<usize> {
     std::env::var(variable)
         .map_or(Ok(default), |text| text.parse())
         .with_context(|| format!("{variable} is not a number"))
 }
 
-fn plant(cli: &BenchmarkCliSandbox, nodes: u8) -> anyhow::Result<BlockingJetStreamTestClient> {
+pub(crate) fn plant(cli: &BenchmarkCliSandbox, nodes: u8) -> anyhow::Result<BlockingJetStreamTestClient> {
     cli.time_plant("bench", nodes)?;
     let node = *cli.node_addresses("bench")?.first().context("the forest has no node")?;
     Ok(BlockingJetStreamTestClient::connect(&[SocketAddr::new(node, 4222)]))
@@ -322,7 +322,7 @@ pub(crate) fn run_many() -> anyhow::Result<()> {
     for build in builds_to_compare() {
         let cli = build.new_cli_env()?;
         let client = plant(&cli, 3)?;
-        client.run(|jetstream| create_small_streams(jetstream, replicas));
+        client.run(|jetstream| create_small_streams(jetstream, SMALL_STREAMS, replicas));
         let mut measured = BackupMeasurements::default();
         measured.time_backups(&cli)?;
         cli.run_morpheus(&["teardown", "bench"])?;
@@ -388,7 +388,7 @@ impl BareMeasurements {
     }
 }
 
-async fn create_small_streams(jetstream: Context, num_replicas: usize) {
+pub(crate) async fn create_small_streams(jetstream: Context, count: usize, num_replicas: usize) {
     let create = async |number| {
         let name = format!("S{number}");
         let config = stream::Config { name: name.clone(), num_replicas, ..Default::default() };
@@ -402,7 +402,7 @@ async fn create_small_streams(jetstream: Context, num_replicas: usize) {
             retry("create a consumer", || stream.create_consumer(config.clone())).await;
         }
     };
-    futures::stream::iter(0..SMALL_STREAMS).for_each_concurrent(32, create).await;
+    futures::stream::iter(0..count).for_each_concurrent(32, create).await;
 }
 
 async fn fill_stream(jetstream: Context, messages: usize) {

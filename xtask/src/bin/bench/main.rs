@@ -18,6 +18,7 @@ mod ssh_latency;
 mod switchover;
 mod throughput;
 mod tunnel;
+mod verify;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -57,6 +58,7 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("backup-incremental", backup::run_incremental),
         ("backup-buckets", backup::run_buckets),
         ("backup-many", backup::run_many),
+        ("verify", verify::run),
         ("ssh-latency", ssh_latency::run),
         ("phone/commands", phone::run_commands),
         ("phone/plant", phone::run_plant),

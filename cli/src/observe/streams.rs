@@ -82,8 +82,8 @@ pub(crate) async fn stream_inventory(
     best_inventory(forest, probes, fetch).await
 }
 
-/// Asks the nodes that are most likely to see the whole forest, and returns the first inventory that lists every stream,
-/// or else the one that covers the most servers.
+/// Asks the nodes that are most likely to see the whole forest, and returns the first sufficient inventory, or else the one
+/// that shows the most.
 async fn best_inventory(
     forest: &str,
     probes: &[NodeProbeResult],
@@ -98,11 +98,46 @@ async fn best_inventory(
         Err(CliError::new(Reason::AgentUnreachable, message).or_next(next));
     for (target, _) in candidates.into_iter().take(MAX_INVENTORY_ATTEMPTS) {
         best = match (best, fetch(target).await) {
-            (_, Ok(new)) if new.completeness != InventoryCompleteness::Unknown => return Ok(new),
-            (Ok(old), Ok(new)) if new.stores.len() > old.stores.len() => Ok(new),
+            (_, Ok(new)) if is_sufficient(&new, target.node.as_str()) => return Ok(new),
+            (Ok(old), Ok(new)) if coverage(&new) > coverage(&old) => Ok(new),
             (Ok(old), _) => Ok(old),
             (Err(_), new) => new,
         };
     }
     best
+}
+
+/// Returns whether `inventory`, which `node` has read, makes it needless to ask another node. One that was too busy to read
+/// even its own server calls every stream offline.
+fn is_sufficient(inventory: &StreamInventory, node: &str) -> bool {
+    inventory.completeness != InventoryCompleteness::Unknown && inventory.has_read(node)
+}
+
+/// Returns a key that is greater for an inventory that shows more.
+fn coverage(inventory: &StreamInventory) -> (bool, usize) {
+    (inventory.completeness != InventoryCompleteness::Unknown, inventory.stores.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::nats::monitor::Jsz;
+    use forest_core::streams::{AssignedStreams, StreamServerResponses};
+
+    use super::*;
+
+    fn listed_with_reports_of(nodes: &[&str]) -> StreamInventory {
+        let mut responses = StreamServerResponses::default();
+        responses.servers.extend(nodes.iter().map(|node| ((*node).to_owned(), Jsz::default())));
+        StreamInventory::build(&responses, &AssignedStreams::Listed([].into()))
+    }
+
+    #[test]
+    fn inventory_of_a_node_that_read_no_server_is_not_the_last_word() {
+        let blind = listed_with_reports_of(&[]);
+        let sound = listed_with_reports_of(&["n1", "n2"]);
+
+        assert!(!is_sufficient(&blind, "n1"));
+        assert!(is_sufficient(&sound, "n1"));
+        assert!(coverage(&sound) > coverage(&blind));
+    }
 }

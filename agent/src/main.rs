@@ -4,11 +4,10 @@ use std::process::ExitCode;
 
 use forest_agent::ProcessEnv;
 
-/// The `malloc` that zig links into released binaries rounds every size up to a power of two, keeps separate free lists
-/// for each CPU and never merges free blocks. dlmalloc has one compact heap, which suits a daemon with one busy thread.
-#[cfg(target_env = "musl")]
+/// A burst of connections takes hundreds of megabytes. The allocators of the C libraries keep them for as long as a single
+/// later block is in use, whereas mimalloc returns each free page.
 #[global_allocator]
-static ALLOCATOR: dlmalloc::GlobalDlmalloc = dlmalloc::GlobalDlmalloc;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Lets morpheus warn before it uploads a development build.
 #[cfg(unoptimized)]

@@ -82,6 +82,8 @@ pub(super) fn run(
     logging::init(&environment.log);
     // The systemd unit sets this limit, but a shell gives a local node only 1,024.
     platform::raise_open_file_limit(DESIRED_DESCRIPTOR_LIMIT);
+    // With a delay, only a later allocation would return the free pages, and a port that is quiet again makes none.
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
 
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         create_trusted_dir(dir)?;

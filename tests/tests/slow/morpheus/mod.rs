@@ -28,6 +28,7 @@ mod slow_servers;
 mod stalled_sources;
 mod stop;
 mod streams;
+mod tls_memory;
 mod tls_ports;
 mod tty;
 mod verify;

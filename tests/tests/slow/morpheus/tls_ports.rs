@@ -71,7 +71,7 @@ ports: {{ shop: {{ port: {}, tls_port: {tls_port}, from: [any] }} }}",
 }
 
 /// The spec refuses the range from which the kernel would pick a port.
-fn listen_on_a_free_port() -> TcpListener {
+pub(super) fn listen_on_a_free_port() -> TcpListener {
     (10_000..11_000).find_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok()).unwrap()
 }
 

@@ -65,8 +65,7 @@ impl Planner<'_> {
                 || document.server_config_of(node) != committed
                 || report(node).is_some_and(is_unfinished)
         };
-        // A node that is down must not prevent an undo. It returns to a configuration that is known to work.
-        let nodes = self.order_turns(needs_turn, is_rollback)?;
+        let nodes = self.order_turns(needs_turn, true)?;
 
         let mut restarted = Vec::new();
         let mut engine_keys = BTreeSet::new();
@@ -89,6 +88,16 @@ impl Planner<'_> {
             }
         }
 
+        // A node that is down prevents only a restart. A reload risks no quorum, and may be what frees a full store. An undo
+        // returns to a configuration that is known to work.
+        let is_reload = restarted.is_empty() && ingress_keys.is_empty();
+        if !is_rollback && let Err(refusal) = self.order_turns(needs_turn, false) {
+            if !is_reload || nodes.is_empty() {
+                return Err(refusal);
+            }
+            self.note("the nodes that are down take the new options when they return");
+        }
+
         self.describe_options(desired);
         if restarted.len() < nodes.len() {
             self.describe(ChangeAction::Reload, "engines", "one node first, to test the options");
@@ -97,7 +106,7 @@ impl Planner<'_> {
             true => ", for an earlier change".to_owned(),
             false => format!(", for {}", Vec::from_iter(keys).join(", ")),
         };
-        let change = NodeChange::ServerConfig { is_reload: restarted.is_empty() && ingress_keys.is_empty() };
+        let change = NodeChange::ServerConfig { is_reload };
         self.describe_restarts("engines", &restarted, &cause(engine_keys));
         if !ingress_keys.is_empty() {
             self.describe_restarts("external listeners", &nodes, &cause(ingress_keys));

@@ -7,6 +7,7 @@ use super::operations::repair;
 use super::remedy::RemedyImpact;
 use super::{ForestState, MachineState, Problem, ProblemSubject, RemedyAction};
 use crate::diagnosis::suggested_command::{adapt_commands, equivalent_for_unmanaged_forest};
+use crate::nats::quirks::reloads_higher_store_limits;
 
 /// The way out if no node reports. It is no command, because the observer's own network may be at fault.
 const TOTAL_LOSS_ADVICE: &str = "; only if all machines are permanently lost, restore a backup as in docs/guides/runbook.md#everything-is-lost";
@@ -52,6 +53,11 @@ fn may_all_be_lost(state: &ForestState<'_>) -> bool {
         && state.reports().next().is_none()
 }
 
+fn restarts_for_higher_store_limits(state: &ForestState<'_>) -> bool {
+    let mut versions = state.reports().filter_map(|report| report.engine.version.as_ref()?.parse().ok());
+    versions.any(|version| !reloads_higher_store_limits(version))
+}
+
 /// Returns what must happen in place of the remedy of `problem`, if that cannot be followed now.
 fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String> {
     let impact = problem.remedy.impact();
@@ -68,10 +74,15 @@ fn find_prior_step(state: &ForestState<'_>, problem: &Problem) -> Option<String>
         Some(RemedyAction::Cancel | RemedyAction::Sign) => false,
         Some(_) => problem.subject != ProblemSubject::Node || state.lost_quorum.is_some(),
     };
-    let needs_all_nodes = matches!(
-        action,
-        Some(RemedyAction::Restart(_) | RemedyAction::Verify { .. } | RemedyAction::Grow { .. })
-    );
+    let needs_all_nodes = match action {
+        Some(RemedyAction::Restart(_) | RemedyAction::Verify { .. } | RemedyAction::Grow { .. }) => true,
+        Some(RemedyAction::Apply) => {
+            let is_of_store =
+                problem.has_reason(Reason::StoreFull) || problem.has_reason(Reason::StoreNearlyFull);
+            is_of_store && restarts_for_higher_store_limits(state)
+        }
+        _ => false,
+    };
 
     let step = if impact == RemedyImpact::Removes && state.is_view_doubtful {
         "remove nothing until the share and the nodes agree again"

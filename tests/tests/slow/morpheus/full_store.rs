@@ -4,7 +4,7 @@ use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
-use crate::common::cli_host::LocalForestCliFixture;
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 use crate::common::streams::{LARGE_MESSAGE_BYTES, publish_until_refused};
 
 /// Returns a spec with four nodes, so that each stream lacks a replica on one of them.
@@ -82,6 +82,29 @@ fn full_store_is_freed_by_a_higher_limit_or_by_a_lower_max_bytes() {
     let state = connect(&cli).request("STREAM.INFO.ORDERS", &Value::Null)["state"].take();
     assert!(state["bytes"].as_u64().unwrap() <= 1 << 20, "{state:#}");
     cli.run_ok(&["stream", "verify", "grove"]);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn full_stores_take_a_higher_limit_while_a_node_is_down_which_takes_it_on_its_return() {
+    let cli = LocalForestCliFixture::new();
+    let spec = |store_limit: &str| spec(store_limit, "").replace("nodes: 4", "nodes: 3");
+    cli.apply_expecting("applied", &spec("16MiB"), &[]);
+    let running = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)[..2]);
+    publish_until_refused(&running, "orders.new");
+    kill_matching(&cli, "grove-node-3");
+    cli.wait_for_finding("agent_unreachable");
+
+    let advice = advice_for(&cli, "store_full");
+    assert!(advice.starts_with("if the machines have room, raise jetstream.max_file_store"), "{advice}");
+    cli.apply_expecting("applied", &spec("32MiB"), &[]);
+    running.publish_numbered("orders.new", 3);
+    assert_eq!(running.fetch_one("ORDERS", "billing").subject.as_str(), "orders.new");
+
+    cli.run_ok(&["node", "repair", "grove"]);
+    assert_work_flows(&cli);
+    let returned = &cli.run_ok(&["status", "grove"])["nodes"][2]["health"];
+    assert_eq!(returned["jetstream"]["storage_limit_bytes"], 32 << 20);
 }
 
 #[test]

@@ -47,6 +47,22 @@ fn death_during_a_rolling_change() {
 }
 
 #[test]
+fn dead_node_prevents_only_the_options_that_need_a_restart() {
+    let forest = SimulatedForest::of(3).with_power(3, Power::Dead);
+
+    for keys in ["jetstream: { max_file_store: 1GiB }", "server: { max_connections: 90 }"] {
+        let changed = forest.after(&apply(keys));
+
+        let document = changed.document();
+        assert!(document.server_rollout.is_finished());
+        assert_ne!(document.server_config_of(&node(3)), forest.document().server_config_of(&node(3)));
+    }
+
+    let refusal = Device::new().change(&forest, &apply("server: { max_subs: 9000 }")).result.unwrap_err();
+    assert_eq!(refusal.reason, Reason::AgentUnreachable);
+}
+
+#[test]
 fn growth_can_be_cancelled_although_most_machines_are_dead() {
     let growth = Device::new().change(&SimulatedForest::of(1), &apply("nodes: 3"));
     let killed = growth.stages.into_iter().find(|stage| stage.nodes.len() == 3).unwrap();

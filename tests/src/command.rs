@@ -96,12 +96,13 @@ impl RunningCommand {
     /// Panics if the output cannot be read.
     #[must_use]
     pub fn stdout_so_far(&self) -> Vec<u8> {
-        let [stdout, _] = &self.captured_output;
-        let length = stdout.metadata().expect("failed to inspect the command's output").len();
-        let mut bytes = vec![0; length.try_into().expect("the command's output is too large")];
-        // The command shares the file offset, so it must not be moved.
-        stdout.read_exact_at(&mut bytes, 0).expect("failed to read the command's output");
-        bytes
+        read_so_far(&self.captured_output[0])
+    }
+
+    /// Like [`Self::stdout_so_far`], for its standard error.
+    #[must_use]
+    pub fn stderr_so_far(&self) -> Vec<u8> {
+        read_so_far(&self.captured_output[1])
     }
 
     fn captured_output(&mut self) -> [Vec<u8>; 2] {
@@ -113,6 +114,14 @@ impl RunningCommand {
             bytes
         })
     }
+}
+
+fn read_so_far(output: &File) -> Vec<u8> {
+    let length = output.metadata().expect("failed to inspect the command's output").len();
+    let mut bytes = vec![0; length.try_into().expect("the command's output is too large")];
+    // The command shares the file offset, so it must not be moved.
+    output.read_exact_at(&mut bytes, 0).expect("failed to read the command's output");
+    bytes
 }
 
 impl Drop for RunningCommand {

@@ -3,6 +3,8 @@
 //! They cover the whole command, so that a loss at the last node is refused before the first is touched. Each node's
 //! agent checks its own part again.
 
+use std::cell::RefCell;
+
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::streams::data_guard::DataGuard;
@@ -10,9 +12,11 @@ use forest_core::streams::{ServerOperation, StreamInventory};
 
 use crate::error::CliError;
 use crate::execute::Executor;
+use crate::execute::recovery::{await_server_starts, is_server_starting};
 use crate::execute::remove_nodes::removed_by_rescue;
 use crate::observe::state::node_names;
 use crate::plan::{NodeChange, NodeRemoval, Operation, RollingChange};
+use crate::transport::probe::NodeProbeResult;
 
 impl Executor<'_> {
     /// Reads the streams, and predicts what `operation` would do to them now. Returns `None` if it stops no server.
@@ -36,7 +40,11 @@ impl Executor<'_> {
         };
         let Some(on_servers) = on_servers else { return Ok(None) };
 
-        let guard = DataGuard::check(&on_servers, async || self.read_streams().await).await;
+        // The survivor of a lost quorum never finishes its start.
+        let guard = match operation {
+            Operation::Rescue(_) => DataGuard::check(&on_servers, async || self.read_streams().await).await,
+            _ => self.check_once_started(&on_servers).await?,
+        };
         // NimsForest usually keeps running under a new agent, which itself refuses a restart that would lose data.
         if changes_only_agents(operation)
             && guard.plan().approve(self.options.safety.accept_data_loss).is_err()
@@ -51,6 +59,34 @@ impl Executor<'_> {
             return Err(error.or_next(Reason::SshFailed.remedy()));
         }
         Ok(Some(guard))
+    }
+
+    /// Plans `operation`. The streams of a server that is starting look offline, so a loss counts only once none is.
+    async fn check_once_started(&self, operation: &ServerOperation) -> Result<DataGuard, CliError> {
+        let starting = RefCell::new(Vec::new());
+        let read = async || {
+            let probes = self.forest.probe_all().await;
+            let reports = probes.iter().filter_map(NodeProbeResult::report);
+            starting.replace(
+                reports
+                    .filter(|report| is_server_starting(report))
+                    .map(|report| report.node_id.clone())
+                    .collect(),
+            );
+            self.forest.stream_inventory_from_node(&probes).await
+        };
+
+        let guard = DataGuard::check(operation, &read).await;
+        let nodes = starting.take();
+        if nodes.is_empty() || !guard.plan().requires_accept_data_loss {
+            return Ok(guard);
+        }
+
+        match await_server_starts(self, &nodes).await {
+            Ok(()) => Ok(DataGuard::check(operation, &read).await),
+            Err(_) if self.options.safety.accept_data_loss => Ok(guard),
+            Err(error) => Err(error),
+        }
     }
 
     async fn removal_of_servers(

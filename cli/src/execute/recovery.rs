@@ -1,11 +1,11 @@
-//! The waits at the end of a plan, after which the forest is ready for the next failure.
+//! The waits for nodes that recover. After those at the end of a plan, the forest is ready for the next failure.
 
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::{describe_cause, describe_fault};
-use forest_core::health::HealthReport;
+use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::signed_document::MemberState;
 
 use crate::error::CliError;
@@ -86,6 +86,48 @@ pub(super) async fn await_recovery(
     }
 }
 
+/// Returns whether the node's server does not serve yet, for no other reason than that it is starting.
+pub(super) fn is_server_starting(report: &HealthReport) -> bool {
+    let process = &report.checks[HealthCheckName::EngineProcess];
+    let is_on_its_way = match process.known_reason() {
+        Some(Reason::EngineHung) => false,
+        Some(reason) if process.status == HealthStatus::Fail => reason.is_transient(),
+        _ => true,
+    };
+    let server = &report.checks[HealthCheckName::NatsServer];
+    is_on_its_way
+        && server.status == HealthStatus::Fail
+        && server.known_reason().is_some_and(Reason::is_transient)
+}
+
+/// Waits until the servers of `nodes` have started, or have failed to.
+pub(super) async fn await_server_starts(executor: &Executor<'_>, nodes: &[NodeId]) -> Result<(), CliError> {
+    let watch = NodeProgressWatch::default();
+    let check = async |node: &NodeId| {
+        let report = executor.forest.member_health(node).await?;
+        if is_server_starting(&report) {
+            return Err(recovery_gap(&report).unless_slow(&watch, &report));
+        }
+        Ok(())
+    };
+
+    let wait = MemberWait { members: nodes, timeout: executor.options.timeout.unwrap_or(RECOVERY_TIMEOUT) };
+    let progress = &mut executor.cx.ui.progress();
+    let gaps = wait.until_each(Absence::Unexpected, "waiting for its server to start", progress, check).await;
+    for node in nodes.iter().filter(|node| !gaps.contains_key(node)) {
+        progress.finish_if_shown(node.as_str(), "no longer starting");
+    }
+
+    let Some((node, gap)) = gaps.iter().find(|(_, gap)| gap.is_pending()) else { return Ok(()) };
+    let message =
+        format!("the effects on the streams are unknown while the server of {node} is starting: {gap}");
+    let next = format!(
+        "run the command again once `morpheus status {}` shows that node as up",
+        executor.document.forest
+    );
+    Err(CliError::new(Reason::NotHealthy, message).or_next(next))
+}
+
 /// Lets the warnings about a change clear. They cannot while a node is down.
 pub(super) async fn settle(executor: &Executor<'_>) {
     let require_settled = |probes: &[NodeProbeResult]| {
@@ -120,7 +162,26 @@ fn reports_transient_problem(probe: &NodeProbeResult) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::probe::samples::{fail_engine, healthy_probe, report_mut};
+    use crate::transport::probe::samples::{fail_engine, healthy_probe, report_mut, set_check};
+
+    #[test]
+    fn server_is_awaited_while_it_starts_but_not_after_a_fault() {
+        for (reason, expected) in [
+            (Reason::EngineStarting, true),
+            (Reason::EngineWaitsForRegistry, true),
+            (Reason::EngineCrashLoop, false),
+            (Reason::StoreMissing, false),
+        ] {
+            let mut probes = [healthy_probe(1)];
+            fail_engine(&mut probes, 0, reason);
+            assert_eq!(is_server_starting(report_mut(&mut probes[0])), expected, "{reason}");
+        }
+
+        let mut probe = healthy_probe(1);
+        assert!(!is_server_starting(report_mut(&mut probe)));
+        set_check(&mut probe, HealthCheckName::NatsServer, HealthStatus::Fail, Reason::StoreLoading);
+        assert!(is_server_starting(report_mut(&mut probe)));
+    }
 
     #[test]
     fn recovery_shows_a_full_disk_as_a_fault() {

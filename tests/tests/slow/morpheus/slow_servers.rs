@@ -11,7 +11,7 @@ use forest_tests::client::{
 };
 use forest_tests::command::{RunningCommand, run_with_timeout};
 use forest_tests::process::signal;
-use forest_tests::wait::sleep_before_fault;
+use forest_tests::wait::{sleep_before_fault, wait_until};
 use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
@@ -59,6 +59,46 @@ fn replacement_of_a_running_node_shows_the_progress_of_a_slow_copy() {
     run_slowly(&cli, &["node", "replace", "grove", "grove-node-3"], "grove-node-4", "% copied");
 
     assert_orders_flow(&client);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn repair_after_a_blackout_waits_for_a_starting_server_and_does_not_call_its_stream_lost() {
+    let cli = LocalForestCliFixture::new();
+    let stream =
+        format!("{{ subjects: ['orders.>'], num_replicas: 1, placement: {{ tags: ['node:{SLOW_NODE}'] }} }}");
+    cli.apply_expecting("applied", &format!("name: grove\nnodes: 5\nstreams: {{ orders: {stream} }}"), &[]);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)[1..2]);
+    client.publish_numbered("orders.new", 3);
+
+    // After the blackout, one server is slow to start, and the first node has lost its store.
+    kill_matching(&cli, "grove-node-");
+    let mut boot = cli.start(&["node", "start", "grove"]);
+    let slow_engine = wait_until("the slow server runs", || find_engine(&cli, SLOW_NODE));
+    signal(slow_engine, Signal::STOP);
+    wait_until("the other servers have a meta leader", || {
+        let status = cli.run(&["status", "grove"]).1;
+        [1_usize, 3, 4]
+            .iter()
+            .all(|index| status["nodes"][index]["health"]["leader"].is_string())
+            .then_some(())
+    });
+    boot.kill();
+    kill_matching(&cli, "grove-node-1");
+    fs::remove_dir_all(cli.share_dir().join("forests/grove/grove-node-1/data")).unwrap();
+
+    let mut repair =
+        RunningCommand::new(cli.raw_command(&["node", "repair", "grove", "--yes"]).args(["--timeout", "5m"]));
+    wait_until("the repair waits or ends", || {
+        let is_waiting = String::from_utf8_lossy(&repair.stderr_so_far()).contains("its server to start");
+        (is_waiting || repair.try_wait().is_some()).then_some(())
+    });
+    signal(slow_engine, Signal::CONT);
+
+    let output = repair.wait_with_output();
+    assert!(output.status.success(), "{output:?}");
+    client.publish_numbered("orders.new", 1);
+    assert_eq!(orders_message_count(&client), 4);
 }
 
 fn plant_with_orders(

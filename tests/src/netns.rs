@@ -280,6 +280,15 @@ impl SimulatedHostsBridgeNetwork {
         run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "nomaster"]).map(drop)
     }
 
+    /// Makes the link of simulated host `n` silently drop the IP packets of more than `bytes`, in both directions.
+    ///
+    /// # Errors
+    /// Fails if the `ip` command fails.
+    pub fn drop_packets_above(&self, n: usize, bytes: u16) -> anyhow::Result<()> {
+        let mtu = bytes.to_string();
+        run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "mtu", &mtu]).map(drop)
+    }
+
     /// Starts delaying the link of host `n` by `delay` and limiting it to `bytes_per_second` in each direction, with a
     /// socket in `dir`. The link is down until the returned command is ready, and after it is dropped. It needs
     /// vde-switch and vde-wirefilter, because not every kernel has netem.

@@ -201,6 +201,7 @@ mod tests {
                 error: None,
                 unlisted_source: None,
                 clock_skew: None,
+                max_packet_bytes: None,
                 outage: (!has_route).then_some(PeerOutage::Machine),
             };
             let mut node_status = test_node_status(Instant::now());

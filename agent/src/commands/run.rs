@@ -18,7 +18,9 @@ use forest_core::output::{EventStatus, EventSubject};
 use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::atomic_file::{allow_traversal, create_trusted_dir};
 use forest_host::signals::{BlockedSignals, SignalListener, StopOrReloadSignal, exec_replace};
-use forest_host::supervisor::{ChildLogFilter, PreStartHook, SupervisorFactory, SupervisorLimits};
+use forest_host::supervisor::{
+    ChildLogFilter, ChildLogLineRetentionClass, PreStartHook, SupervisorFactory, SupervisorLimits,
+};
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
@@ -57,8 +59,10 @@ use crate::reconciler::{
     ChildSupervisors, Reconciler, ReconcilerInbox, ReconcilerOutputs, ReloadCheck, ShutdownRequests,
     event_log, systemd,
 };
+use crate::servers::denied_inbox::DeniedInbox;
 use crate::servers::engine::nats_server::supported_version_hook;
 use crate::servers::engine::nimsforest::log_patterns;
+use crate::servers::engine::server_options::overridden_limits;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{EngineProperties, downgrade_guard, launch_options, staged_config};
 use crate::servers::log_filter::server_log_filter;
@@ -434,7 +438,12 @@ fn build_log_filter(settings: &AgentSettings) -> ChildLogFilter {
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
     let document = share::accepted_document(settings);
     redactor.add_secrets(&document.map(|document| document.content().secret_values()).unwrap_or_default());
-    ChildLogFilter { redactor, classify: log_patterns::classify_line, ..server_log_filter() }
+    // A burst of other lines, as after a start, must not push a denied inbox out before a probe has seen it.
+    let classify = |line: &str| match DeniedInbox::parse(line) {
+        Some(_) => ChildLogLineRetentionClass::Recurring("denied inbox"),
+        None => log_patterns::classify_line(line),
+    };
+    ChildLogFilter { redactor, classify, ..server_log_filter() }
 }
 
 /// Restores what a previous run cached from the share: the registry, the cluster record and the marker that says that
@@ -469,6 +478,7 @@ fn initial_node_status(settings: &AgentSettings, status: &ServiceStatusSenders) 
             started_at: now,
             poll_interval: idle_poll_interval(settings.poll_interval).max(Duration::from_secs(1)),
             certificate_lifetime: settings.certificate_lifetime,
+            overridden_limits: overridden_limits(settings),
             client_listen: settings.listen.client,
         },
         last_heartbeat: now,

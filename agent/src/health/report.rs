@@ -109,6 +109,8 @@ pub fn build_report(
         remote_client_port: if client_listen.ip().is_loopback() { None } else { Some(client_listen.port()) },
         local_users: node_status.network.local_users.clone(),
         ingress: node_status.network.ingress_endpoint.clone(),
+        users_with_denied_inbox: cluster.users_with_denied_inbox.clone(),
+        overridden_limits: node_status.agent.overridden_limits.clone(),
         tls_ports_digest: node_status.network.tls_ports_digest.clone(),
         acme: background.acme,
         notes: build_notes(node_status),
@@ -183,6 +185,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     // The digest of a published binary identifies its version.
     report.binaries = RunningBinaries::default();
     report.local_users = None;
+    report.users_with_denied_inbox.clear();
     report.tunnel = None;
     report.verification = None;
     report.acme = None;
@@ -390,6 +393,7 @@ fn peer_reports(
             silent: peer.is_silent(),
             rtt_ms: peer.rtt.map(|rtt| round_to_thousandths(rtt.as_secs_f64() * 1000.0)),
             unreachable_seconds: node_status.cluster.unreachable_since.get(&peer.node).map(seconds_since),
+            max_packet_bytes: peer.max_packet_bytes,
             error: peer.error.clone(),
         })
         .collect()

@@ -28,6 +28,7 @@ pub(crate) fn healthy_node_status(now: Instant) -> NodeStatus {
             started_at: now,
             poll_interval: Duration::from_secs(5),
             certificate_lifetime: forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL,
+            overridden_limits: Vec::new(),
             client_listen: "127.0.0.1:4222".parse().unwrap(),
         },
         last_heartbeat: now,
@@ -61,6 +62,7 @@ pub(crate) fn healthy_node_status(now: Instant) -> NodeStatus {
                     error: None,
                     unlisted_source: None,
                     clock_skew: None,
+                    max_packet_bytes: None,
                     outage: None,
                 }]),
                 ..pass(HealthCheckMeasurement::Count(1))
@@ -205,6 +207,18 @@ fn certificate_warning_starts_14_days_before_expiry() {
         expiring.has_reason(Reason::CertificateExpiring) && expiring.output.contains("expires in 13 days"),
         "{expiring:?}"
     );
+}
+
+#[test]
+fn health_report_hides_the_users_with_a_denied_inbox_from_untrusted_callers() {
+    let now = Instant::now();
+    let mut node_status = healthy_node_status(now);
+    node_status.cluster.users_with_denied_inbox = vec!["shop".to_owned()];
+
+    let counts = [HttpCallerTrustLevel::Trusted, HttpCallerTrustLevel::Untrusted]
+        .map(|trust| build_report(&node_status, trust, now, wall_clock()).users_with_denied_inbox.len());
+
+    assert_eq!(counts, [1, 0]);
 }
 
 #[test]

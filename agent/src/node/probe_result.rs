@@ -53,6 +53,8 @@ pub struct NodeHealthProbeResult {
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamUsageReport>>,
     pub clients: ClientCounts,
+    /// The limited users whose clients on this node use an inbox that is denied to them.
+    pub users_with_denied_inbox: Vec<String>,
     /// The reason why the client proxy in front of NimsForest cannot accept clients although the engine can.
     pub proxy_error: Option<Arc<str>>,
     /// Whether the engine keeps responding late.

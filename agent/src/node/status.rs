@@ -111,6 +111,8 @@ pub struct AgentInstanceInfo {
     pub poll_interval: Duration,
     /// Configured lifetime of a certificate.
     pub certificate_lifetime: Duration,
+    /// The dotted keys of the spec's limits that agent.yaml overrides.
+    pub overridden_limits: Vec<String>,
     /// The configured address for NATS clients.
     pub client_listen: SocketAddr,
 }
@@ -130,6 +132,8 @@ pub struct ClusterStatus {
     pub is_founder: bool,
     /// Whether the witness runs on this node.
     pub runs_witness: bool,
+    /// The limited users whose clients on this node use an inbox that is denied to them.
+    pub users_with_denied_inbox: Vec<String>,
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamUsageReport>>,
     /// The version of the signed document that the servers and the firewall enforce.
@@ -244,6 +248,8 @@ pub struct PeerReachabilityResult {
     pub unlisted_source: Option<IpAddr>,
     /// The skew of the peer's clock, if it is large enough to explain a missing route.
     pub clock_skew: Option<ClockSkew>,
+    /// The size of the largest IP packet that reaches the peer, if larger ones are silently dropped.
+    pub max_packet_bytes: Option<u16>,
     /// `None` if the peer is reachable, or if its route still delivers messages.
     pub outage: Option<PeerOutage>,
 }

@@ -520,6 +520,10 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         Some(format!("no route to {}, whose clock is {} this node's", peer.node, peer.clock_skew?))
     };
     let skewed: Vec<_> = peers.iter().filter_map(describe_skew).collect();
+    let describe_mtu = |peer: &crate::node::PeerReachabilityResult| {
+        Some(format!("packets of more than {} bytes do not reach {}", peer.max_packet_bytes?, peer.node))
+    };
+    let narrow_paths: Vec<_> = peers.iter().filter_map(describe_mtu).collect();
     let foreign_route_fault = inputs.observed.cluster.foreign_routes_since.and_then(|since| {
         probe.view.foreign_routes.fault(probe.finished_at.saturating_duration_since(since))
     });
@@ -528,6 +532,8 @@ fn check_peers(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         HealthCheckResult::warn(&fault, observed_value, probe.finished_at)
     } else if !skewed.is_empty() {
         warn(Reason::ClockSkew, skewed.join("; "))
+    } else if !narrow_paths.is_empty() {
+        warn(Reason::PathMtu, narrow_paths.join("; "))
     } else if !unreachable.is_empty() {
         warn(Reason::PeerUnreachable, format!("unreachable peers: {unreachable}{ignored_note}"))
     } else if let Some(fault) = source_mismatch_fault(peers) {

@@ -6,10 +6,12 @@
 //! membership changes. While all peers are healthy, the number of its requests does not depend on the size of the forest.
 
 pub(crate) mod binaries;
+mod denied_inboxes;
 pub(crate) mod engine;
 mod local_clients;
 mod local_servers;
 mod member_lag;
+mod path_mtu;
 mod peer_connection;
 mod peers;
 mod schedule;
@@ -30,6 +32,7 @@ use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use forest_jetstream::system::announce_server;
 use tokio::sync::{mpsc, watch};
 
+use self::denied_inboxes::DeniedInboxTracker;
 use self::engine::{EngineHealthProber, EngineProbeAddresses};
 use self::local_clients::{EngineClientCounter, RateMeter};
 use self::member_lag::MemberLagTracker;
@@ -60,13 +63,13 @@ const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);
 const MISSING_PEER_PAUSE: Duration = Duration::from_millis(300);
 
 /// Runs the probe loop until the reconciler closes its channels. `engine_pid` carries the engine's pid, `status` its
-/// supervisor's status, and `observed` the observed state, which lists the peers. The results include the latest
+/// supervisor's status, `ingress` that of the ingress server, and `observed` the observed state, which lists the peers. The results include the latest
 /// `stream_health`, whose `gatherer` may use the connections of an idle prober.
 #[expect(clippy::disallowed_methods, reason = "probing is a periodic task")]
 pub async fn run(
     settings: Arc<AgentSettings>,
     mut engine_pid: watch::Receiver<Option<u32>>,
-    mut status: watch::Receiver<ChildProcessStatus>,
+    (mut status, ingress): (watch::Receiver<ChildProcessStatus>, watch::Receiver<ChildProcessStatus>),
     mut observed: watch::Receiver<ObservedNodeState>,
     results: mpsc::Sender<ProberReport>,
     proxy_errors: Option<ProxyErrorReceiver>,
@@ -104,11 +107,15 @@ pub async fn run(
             last_full_probe = started_at;
         }
 
+        if let Some(document) = &state.share.document {
+            server_prober.denied_inboxes.read_log(&ingress.borrow(), document.content(), started_at);
+        }
+
         // Probe the local servers, and dial the peers meanwhile.
         let servers = server_prober.run(&settings, &state, pid, &targets, baseline.take());
         let nimsforest_probe = probe_application(&state.nimsforest.runs, pid, started_at, REQUEST_TIMEOUT);
         let probes = Box::pin(async { tokio::join!(servers, nimsforest_probe) });
-        let (ProbedServers { engine, view, clients }, nimsforest_health) = tokio::select! {
+        let (ProbedServers { engine, view, clients, users_with_denied_inbox }, nimsforest_health) = tokio::select! {
             outputs = peer_tracker.dial_during(&settings, &state.share, started_at, probes) => outputs,
             // The engine process changed. The old one will not respond, so start again with the new one.
             Ok(()) = engine_pid.changed() => continue,
@@ -132,6 +139,7 @@ pub async fn run(
             view,
             jetstream,
             clients,
+            users_with_denied_inbox,
             proxy_error,
             is_server_slow: server_prober.stalls.is_slow(),
             finished_at,
@@ -195,6 +203,7 @@ struct ProbedServers {
     engine: Option<EngineProbeResult>,
     view: ProbedClusterState,
     clients: ClientCounts,
+    users_with_denied_inbox: Vec<String>,
 }
 
 /// Probes the servers on this node, and keeps its connections between probes.
@@ -203,6 +212,7 @@ struct NodeServerProber {
     monitor: MonitoringClient,
     system_client: CachedNatsClient,
     client_counter: EngineClientCounter,
+    denied_inboxes: DeniedInboxTracker,
     message_rate: RateMeter,
     leader_search: PeerLeaderSearch,
     member_lag: MemberLagTracker,
@@ -221,6 +231,7 @@ impl NodeServerProber {
             member_lag: MemberLagTracker::default(),
             system_client: CachedNatsClient::default(),
             client_counter: EngineClientCounter::default(),
+            denied_inboxes: DeniedInboxTracker::default(),
             message_rate: RateMeter::default(),
             stalls: ServerStallMonitor::default(),
             announced_pid: None,
@@ -327,7 +338,13 @@ impl NodeServerProber {
             messages_per_second,
             external_slow_consumers: servers.external_slow_consumers,
         };
-        ProbedServers { engine, view, clients }
+
+        let nats = self.system_client.connected();
+        let is_closed = |cid| {
+            local_servers::is_ingress_connection_closed(settings, nats, &self.monitor, engine.as_ref(), cid)
+        };
+        let users_with_denied_inbox = self.denied_inboxes.users(is_closed, Instant::now()).await;
+        ProbedServers { engine, view, clients, users_with_denied_inbox }
     }
 }
 

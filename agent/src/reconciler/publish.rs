@@ -153,6 +153,10 @@ impl NodeStatusPublisher {
                 leader: inputs.observed.cluster.view.reported_leader.clone(),
                 is_founder: is_founder(inputs),
                 runs_witness: inputs.observed.witness.pid.is_some(),
+                users_with_denied_inbox: inputs
+                    .probe
+                    .map(|probe| probe.users_with_denied_inbox.clone())
+                    .unwrap_or_default(),
                 jetstream: jetstream_usage(inputs),
                 applied_document: inputs.observed.applied_document(),
                 server_config: inputs.observed.server_config_progress(),

@@ -4,6 +4,7 @@
 //! accepts external clients. [`forest_host::supervisor`] keeps them running, and [`reload`] makes them load a new
 //! configuration. The reconciler's steps decide when each of them runs.
 
+pub mod denied_inbox;
 pub mod engine;
 pub mod ingress;
 pub mod log_filter;

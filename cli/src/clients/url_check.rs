@@ -1,7 +1,8 @@
 //! Completes a handshake at each client URL that morpheus prints, and at each TLS port, for `morpheus doctor`.
 //!
 //! All URLs are tried concurrently. Those of a node that is down are skipped, because that node has a finding of its own.
-//! The same holds for a URL whose certificate is missing or has expired.
+//! The same holds for a URL whose certificate is missing or has expired, and for the servers' URLs while one is at its
+//! connection limit.
 //! A failure is only a note if the URL is not meant to be reachable from this machine.
 
 pub(crate) mod automatic_certificate;
@@ -18,6 +19,7 @@ use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, ClientProtocol};
+use forest_core::streams::StreamHealthReport;
 use futures::future::{join_all, select_ok};
 use ipnet::IpNet;
 use jiff::Timestamp;
@@ -53,6 +55,7 @@ pub(crate) async fn check_client_urls(
     registry_client: &RegistryClient,
     forest: &ForestId,
     probes: &[NodeProbeResult],
+    streams: Option<&StreamHealthReport>,
 ) -> ClientUrlReport {
     let mut report = ClientUrlReport::default();
     let mut urls: Vec<_> =
@@ -70,6 +73,10 @@ pub(crate) async fn check_client_urls(
                 report.add_finding(HealthStatus::Warn, err.reason, &message, forest);
             }
         }
+    }
+    // A host name or a load balancer can lead to any node.
+    if streams.is_some_and(StreamHealthReport::has_full_server) {
+        urls.retain(|url| matches!(url.handshake, ClientHandshake::TlsPort { .. }));
     }
     if urls.is_empty() || !probes.iter().any(claims_to_serve) {
         return report;

@@ -86,7 +86,9 @@ impl DoctorArgs {
 
         let mut examination = Examination::read_until_settled(&opened, cx.ui).await?;
         examination.inspect_machines().await;
-        let urls = check_client_urls(provider.http(), share, id, &examination.probes).await;
+        let urls =
+            check_client_urls(provider.http(), share, id, &examination.probes, examination.streams.as_ref())
+                .await;
         examination.other_problems = urls.findings;
         examination.other_problems.extend(find_backup_problems(share, id).unwrap_or_default());
         let firewall = Vec::from_iter(examination.review_firewall().await);

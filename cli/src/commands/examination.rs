@@ -572,6 +572,8 @@ fn foreign_address_problem(
 }
 
 #[cfg(test)]
+mod cause_tests;
+#[cfg(test)]
 mod certificate_tests;
 mod load_balancer;
 #[cfg(test)]

@@ -175,7 +175,7 @@ mod tests {
         let servers = NODES.map(|node| (node.to_owned(), serde_json::from_value(jsz(node)).unwrap()));
         let responses = StreamServerResponses { servers: servers.into(), ..StreamServerResponses::default() };
         let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
-        inventory.count_failed_jobs(&responses, Some(&responses));
+        inventory.count_failed_jobs(&responses, Some(&responses), &[]);
         let view =
             StreamListView { forest: "grove", inventory: &inventory, health: None, with_consumers: true };
 

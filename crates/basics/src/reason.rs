@@ -632,8 +632,10 @@ reasons! {
     /// A consumer's position is beyond the end of its stream, so it skips new messages until the stream reaches it.
     ConsumerAhead = "consumer_ahead",
         "run `morpheus node repair FOREST`, and then repeat the work that the consumer has skipped";
-    /// For a minute, a server has been at `max_connections`, an account at `max_streams`, or a stream at `max_consumers`, or
-    /// at `max_msgs` with `discard: new`.
+    /// A client of a limited user waits for replies in an inbox to which that user may not subscribe.
+    InboxDenied = "inbox_denied", "set the client's inbox prefix to `_INBOX_NAME`, where NAME is its user";
+    /// A server is at `max_connections`. Or for a minute, an account has been at `max_streams`, or a stream at
+    /// `max_consumers`, or at `max_msgs` with `discard: new`.
     LimitReached = "limit_reached", "remove what is no longer needed, or raise the limit that `morpheus doctor FOREST` names";
     /// Messages have waited for a consumer without progress for ten minutes or its `stuck_after`, and for at least twice its
     /// `ack_wait` or longest backoff. A work queue that has no consumer is reported under its own name.
@@ -721,6 +723,9 @@ reasons! {
     /// entry.
     PeerSourceMismatch = "peer_source_mismatch",
         "set `address` in agent.yaml to the address that the peers see; there is NAT between the two nodes";
+    /// The network between two nodes silently drops packets that their interfaces' MTU allows.
+    PathMtu = "path_mtu",
+        "lower the MTU of the node's network interface to the size that `morpheus doctor FOREST` names, or repair the network";
     /// A peer is reachable, but no route to it is established.
     PeerNoRoute = "peer_no_route", "check that both nodes report the same `applied_document`, and that their clocks agree";
     /// A server on this node has a route to a server that belongs to no member of the forest, and that can read all messages.

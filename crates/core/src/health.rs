@@ -164,6 +164,12 @@ pub struct HealthReport {
     pub local_users: Option<LocalUsersReport>,
     /// The ingress server for external clients, or `null` if there is none.
     pub ingress: Option<IngressServerReport>,
+    /// The limited users whose clients on this node use an inbox that is denied to them. Untrusted callers get none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub users_with_denied_inbox: Vec<String>,
+    /// The dotted keys of the limits that this node's agent.yaml sets, so that those of the spec do not apply to it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overridden_limits: Vec<String>,
     /// Hash of the TLS ports, host names and supplied certificate that the agent serves. It is `null` if the spec has no
     /// `tls_port`, and while one of them is not served.
     pub tls_ports_digest: Option<String>,
@@ -570,6 +576,9 @@ pub struct PeerConnectivityReport {
     pub rtt_ms: Option<f64>,
     /// Seconds since this node found the peer unreachable, or `null` while it is reachable.
     pub unreachable_seconds: Option<u64>,
+    /// The size in bytes of the largest IP packet that reaches the peer. It is absent unless larger ones are silently dropped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_packet_bytes: Option<u16>,
     /// A description of the failure to reach the peer, if any.
     pub error: Option<String>,
 }

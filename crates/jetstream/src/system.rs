@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forest_basics::version::NatsVersion;
 use forest_basics::wait::Poller;
-use forest_core::nats::monitor::{Accstatz, Connz, Jsz, Routez, ServerPingInfo};
+use forest_core::nats::monitor::{Accstatz, Connz, ConnzEntry, Jsz, Routez, ServerPingInfo};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -240,6 +240,21 @@ pub async fn fetch_newest_connections(
         request_timeout,
     )
     .await
+}
+
+/// Fetches the connection `cid` from the server with `server_id`. Returns `None` unless it is open.
+///
+/// # Errors
+/// Fails if the request is refused or times out.
+pub async fn fetch_connection(
+    nats: &NatsClient,
+    server_id: &str,
+    cid: u64,
+    request_timeout: Duration,
+) -> NatsResult<Option<ConnzEntry>> {
+    let subject = format!("$SYS.REQ.SERVER.{server_id}.CONNZ");
+    let connz: Connz = nats.request_monitoring(&subject, &json!({"cid": cid}), request_timeout).await?;
+    Ok(connz.connections.into_iter().next())
 }
 
 /// Fetches the traffic in all accounts from the server called `server`.

@@ -159,7 +159,7 @@ impl Services {
             probe::run(
                 Arc::clone(&self.context.settings),
                 outputs.engine_pid.subscribe(),
-                children.engine.status(),
+                (children.engine.status(), children.ingress.status()),
                 self.context.observed.clone(),
                 report_tx,
                 proxy.map(NimsforestClientTcpProxy::listen_error),

@@ -235,7 +235,13 @@ impl StreamInventoryGatherer {
                 Err(err) => AssignedStreams::Unlisted(err.cause.to_string()),
             }
         };
-        let (assigned, later) = tokio::join!(listing, self.read_again_if_in_doubt(&responses));
+        let mut selections = responses.selections_to_read();
+        let rereading = async {
+            let later = self.read_again_if_in_doubt(&responses).await;
+            self.read_selections(&mut selections).await;
+            later
+        };
+        let (assigned, later) = tokio::join!(listing, rereading);
 
         let mut inventory = StreamInventory::build(&responses, &assigned);
         // This stream exists for milliseconds, and must not be reported for having only one replica.
@@ -248,7 +254,7 @@ impl StreamInventoryGatherer {
         if let Some(later) = &later {
             inventory.mark_unequal_counts(&responses, later);
         }
-        inventory.count_failed_jobs(&responses, later.as_ref());
+        inventory.count_failed_jobs(&responses, later.as_ref(), &selections);
         self.identify_transient_consumers(&mut inventory).await;
         (inventory, responses)
     }
@@ -343,12 +349,17 @@ impl StreamInventoryGatherer {
 
     /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
     async fn list_streams(&self) -> NatsResult<(NatsClient, Vec<String>)> {
-        let nats = match self.shared_connections() {
-            Some(shared) => self.context.with_accounts(shared.client),
-            None => self.context.connect().await?,
-        };
+        let nats = self.connect().await?;
         let names = nats.stream_names().await?;
         Ok((nats, names))
+    }
+
+    /// Returns the shared client of the local server, or else a new one.
+    pub(super) async fn connect(&self) -> NatsResult<NatsClient> {
+        match self.shared_connections() {
+            Some(shared) => Ok(self.context.with_accounts(shared.client)),
+            None => self.context.connect().await,
+        }
     }
 
     async fn read_servers(&self, time_limit: Duration) -> StreamServerResponses {

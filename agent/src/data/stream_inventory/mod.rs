@@ -6,6 +6,7 @@ mod backup_search;
 mod gather;
 mod history;
 mod monitor;
+mod selections;
 mod sequence_comparison;
 pub(crate) mod stalled_origins;
 mod suspect_leaders;

@@ -53,6 +53,7 @@ impl HealthCheckFixture {
             view: ProbedClusterState::default(),
             jetstream: None,
             clients: crate::node::ClientCounts::default(),
+            users_with_denied_inbox: Vec::new(),
             proxy_error: None,
             is_server_slow: false,
             finished_at: fixture.now,
@@ -109,6 +110,7 @@ fn peer(reachable: bool, has_route: bool, unlisted_source: Option<&str>) -> Peer
         error: None,
         unlisted_source,
         clock_skew: None,
+        max_packet_bytes: None,
         outage: None,
     }
 }
@@ -212,6 +214,10 @@ fn peer_reachability_health_check_reports_the_most_severe_problem_among_peers() 
             Some(Reason::PeerSourceMismatch),
         ),
         (vec![peer(false, false, Some("fd00::9")), peer(false, false, None)], Some(Reason::PeerUnreachable)),
+        (
+            vec![PeerReachabilityResult { max_packet_bytes: Some(1450), ..peer(true, false, None) }],
+            Some(Reason::PathMtu),
+        ),
     ];
     for (peers, reason) in cases {
         let mut fixture = HealthCheckFixture::healthy_except(&[]);

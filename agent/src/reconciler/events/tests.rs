@@ -66,6 +66,7 @@ impl EventTimeline<'_> {
             error: None,
             unlisted_source: None,
             clock_skew: None,
+            max_packet_bytes: None,
             outage: None,
         });
         checks[PeersReachable].peers = Some(peers.collect());

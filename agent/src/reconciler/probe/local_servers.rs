@@ -106,6 +106,24 @@ pub(super) async fn probe(
     }
 }
 
+/// Returns whether the ingress server confirms that it has no open connection with the number `cid`.
+pub(super) async fn is_ingress_connection_closed(
+    settings: &AgentSettings,
+    nats: Option<&NatsClient>,
+    monitor: &MonitoringClient,
+    engine: Option<&EngineProbeResult>,
+    cid: u64,
+) -> bool {
+    let read = async {
+        if let Some(address) = ingress_monitor_address(settings) {
+            return timeout(REQUEST_TIMEOUT, monitor.connection(address, cid)).await.ok()?.ok();
+        }
+        let server_id = engine?.routez.as_ref().ok()?.server_id(&ingress_server_name(&settings.node))?;
+        system::fetch_connection(nats?, server_id, cid, REQUEST_TIMEOUT).await.ok()
+    };
+    matches!(read.await, Some(None))
+}
+
 async fn list_routes(nats: Option<&NatsClient>, server_id: Option<&str>) -> Option<Routez> {
     system::fetch_routes(nats?, server_id?, REQUEST_TIMEOUT).await.ok()
 }

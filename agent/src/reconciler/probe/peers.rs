@@ -21,6 +21,7 @@ use jiff::Timestamp;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 
+use super::path_mtu::PathMtuMonitor;
 use super::peer_connection::{PeerConnectionEnd, PeerKeepaliveConnection};
 use super::{REQUEST_TIMEOUT, source_mismatch};
 use crate::config::AgentSettings;
@@ -76,6 +77,7 @@ struct TrackedPeer {
     last_dial: Option<PeerDialResult>,
     /// Set while the peer has a route but cannot be dialed.
     traffic: Option<RouteTraffic>,
+    path: PathMtuMonitor,
 }
 
 /// The messages from a peer that cannot be dialed. They tell a route that works from one that is merely still listed.
@@ -115,16 +117,20 @@ impl PeerReachabilityTracker {
 
     /// Records the engine's routes. A peer that has gained or lost its route must be dialed again.
     pub(super) fn set_routes(&mut self, routez: Option<&Routez>) {
-        let mut routes = BTreeMap::new();
+        let mut routes = BTreeMap::<_, Vec<_>>::new();
         let mut message_counts = BTreeMap::<_, u64>::new();
         for route in routez.iter().flat_map(|routez| &routez.routes) {
-            routes.insert(route.remote_name.as_str(), route);
+            routes.entry(route.remote_name.as_str()).or_default().push(route);
             let count = message_counts.entry(route.remote_name.as_str()).or_default();
             *count = count.saturating_add(route.in_msgs);
         }
         for peer in &mut self.peers {
             peer.record_traffic(message_counts.get(peer.node.id.as_str()).copied());
-            let route = routes.get(peer.node.id.as_str());
+            let pool = routes.remove(peer.node.id.as_str()).unwrap_or_default();
+            let is_unreachable = peer.last_dial.as_ref().is_some_and(|dial| dial.error.is_some());
+            peer.path.update(if is_unreachable { None } else { Some(peer.node.agent_addr()) }, pool.len());
+
+            let route = pool.last();
             peer.rtt = route.and_then(|route| route.round_trip());
             if std::mem::replace(&mut peer.is_routed, route.is_some()) != route.is_some() {
                 peer.connection = None;
@@ -255,6 +261,7 @@ impl TrackedPeer {
             lost_at: None,
             last_dial: None,
             traffic: None,
+            path: PathMtuMonitor::new(Instant::now() + NEW_PEER_ROUTE_TIMEOUT),
         }
     }
 
@@ -388,6 +395,7 @@ impl TrackedPeer {
             error,
             unlisted_source: dial.unlisted_source,
             clock_skew: dial.clock_skew,
+            max_packet_bytes: self.path.max_packet_bytes(),
             outage,
         })
     }

@@ -51,6 +51,17 @@ pub enum EventRoute {
     HoldingStream,
 }
 
+/// Returns the dotted keys of the limits that agent.yaml sets, among those that a remedy may advise raising in the spec.
+pub fn overridden_limits(settings: &AgentSettings) -> Vec<String> {
+    let engine = &settings.engine;
+    let limits = [
+        ("jetstream.max_file_store", engine.jetstream.max_file_store.is_some()),
+        ("jetstream.max_memory_store", engine.jetstream.max_memory_store.is_some()),
+        ("server.max_connections", engine.options.0.contains_key("max_connections")),
+    ];
+    limits.into_iter().filter(|(_, is_set)| *is_set).map(|(key, _)| key.to_owned()).collect()
+}
+
 impl NodeServerOptions {
     /// Combines the `signed` configuration with agent.yaml, whose secrets are the engine's or the forest's `variables`.
     /// Blocks, but writes nothing.

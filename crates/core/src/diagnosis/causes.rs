@@ -12,7 +12,8 @@ use crate::streams::StreamProblem;
 const LOST_LINKS: [Reason; 2] = [Reason::PeerUnreachable, Reason::PeerNoRoute];
 
 /// The faults that cut a working node off from its peers.
-const ISOLATION_CAUSES: [Reason; 6] = [
+const ISOLATION_CAUSES: [Reason; 7] = [
+    Reason::PathMtu,
     Reason::TunnelUnavailable,
     Reason::TunnelNoHandshake,
     Reason::FirewallBlockedByOther,
@@ -36,6 +37,17 @@ const CONSEQUENCES_OF_AN_OUTAGE: [Reason; 13] = [
     Reason::NimsforestNoFailover,
     Reason::NimsforestNotReady,
     Reason::NimsforestStalled,
+];
+
+/// The reasons, besides the transient ones, with which a node is reported while its large transfers stall.
+const STALLED_TRANSFERS: [Reason; 7] = [
+    Reason::AgentUnreachable,
+    Reason::QuorumLost,
+    Reason::ShareHung,
+    Reason::ShareUnreachable,
+    Reason::RegistryHung,
+    Reason::RegistryUnreachable,
+    Reason::ServerSlow,
 ];
 
 /// The position of a problem in a chain of causes.
@@ -79,8 +91,8 @@ pub(super) fn group(state: &ForestState<'_>, mut found: Vec<Problem>) -> Vec<Pro
             }
             cause.explain(problem);
         } else if let Some(same) = causes.iter_mut().find(|other| is_same_cause(other, &problem)) {
-            // A clock is blamed by comparison with all nodes, not by the peers that report it.
-            if !same.has_reason(Reason::ClockSkew) {
+            // A clock or a link is blamed by comparison with all nodes, not by the peers that report it.
+            if !is_any_of(same, &[Reason::ClockSkew, Reason::PathMtu]) {
                 add_names(&mut same.nodes, &problem.nodes);
             }
             add_names(&mut same.suspects, &problem.suspects);
@@ -125,6 +137,16 @@ fn find_cause(state: &ForestState<'_>, causes: &[Problem], problem: &Problem) ->
         }
         Some(Reason::TunnelUnavailable) => {
             depth(problem) != Depth::Root && problem.nodes.iter().any(|node| cause.concerns(node))
+        }
+        Some(Reason::PathMtu) => {
+            let are_behind_link = |nodes: &[String]| nodes.iter().all(|node| cause.concerns(node));
+            if depth(problem) == Depth::Root {
+                let has_stalled = problem.is_transient() || is_any_of(problem, &STALLED_TRANSFERS);
+                has_stalled && are_behind_link(&problem.nodes) || problem.has_reason(Reason::ClientUrlFailed)
+            } else {
+                are_behind_link(&problem.suspects)
+                    || !problem.nodes.is_empty() && are_behind_link(&problem.nodes)
+            }
         }
         // A server with a full store gives up its leaders.
         Some(Reason::StoreFull) => {

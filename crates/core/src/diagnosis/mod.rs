@@ -14,12 +14,15 @@ mod causes;
 mod certificates;
 mod checks;
 mod feasibility;
+mod inboxes;
 mod liveness;
 mod lost_quorum;
 pub mod node_hosts;
 mod nodes;
 mod operations;
 mod outage;
+mod overridden_limits;
+mod path_mtu;
 mod problem;
 mod quorum;
 mod reach;
@@ -138,12 +141,14 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         Some(halt) => vec![halt.clone()],
         None => [
             upkeep::find_clock_skew(state),
+            Vec::from_iter(path_mtu::find(state)),
             nodes::find(state),
             of_streams,
             tunnel::find(state),
             checks::find(state),
             operations::find(state),
             upkeep::find(state),
+            Vec::from_iter(inboxes::find(state)),
             state.other_problems.clone(),
         ]
         .concat(),
@@ -201,7 +206,8 @@ fn stream_problem(state: &ForestState<'_>, problem: &StreamProblem) -> Problem {
     // Clients choose the names of streams, which must not be displayed as commands.
     let message = problem.describe().replace('`', "'");
 
-    let mut remedy = problem.remedy(state.forest, state.needs_machine());
+    let mut remedy = overridden_limits::remedy(state, problem)
+        .unwrap_or_else(|| problem.remedy(state.forest, state.needs_machine()));
     let is_partial = match remedy.action() {
         Some(RemedyAction::Restore { streams, .. }) => problem.count > streams.len() as u64,
         _ => problem.count > 1 && remedy.command.iter().all(|command| command.precondition.is_some()),

@@ -132,7 +132,8 @@ impl Problem {
 
     /// Returns whether the forest itself works despite the problem. See [`StreamProblem::WORKLOAD_REASONS`].
     pub(super) fn is_of_workload(&self) -> bool {
-        StreamProblem::WORKLOAD_REASONS.iter().any(|reason| self.has_reason(*reason))
+        self.has_reason(Reason::InboxDenied)
+            || StreamProblem::WORKLOAD_REASONS.iter().any(|reason| self.has_reason(*reason))
     }
 
     /// Returns whether `node` has the problem.

@@ -2,6 +2,7 @@
 
 use forest_basics::reason::{HealthStatus, Reason};
 
+use super::overridden_limits::RELOAD_AGENT;
 use super::{Remedy, RemedyAction};
 use crate::diagnosis::suggested_command::{adapt_to_account, fill_placeholder};
 use crate::health::HealthReport;
@@ -245,9 +246,9 @@ impl StreamProblem {
                     manual("raise it with `nats stream edit STREAM --max-consumers N`")
                 }
                 (Some(MAX_CONNECTIONS), None) => apply_after("raise server.max_connections in the spec"),
-                (Some(INGRESS_MAX_CONNECTIONS), None) => {
-                    manual("raise ingress.max_connections in that node's agent.yaml, and reload its agent")
-                }
+                (Some(INGRESS_MAX_CONNECTIONS), None) => manual(&format!(
+                    "raise ingress.max_connections in that node's agent.yaml, and {RELOAD_AGENT}"
+                )),
                 _ => manual(reason.remedy()),
             },
             Reason::ConsumerStuck => manual(&self.stuck_consumer_advice()),
@@ -365,8 +366,9 @@ impl StreamProblem {
         const DELETE: &str = "`nats stream rmm STREAM SEQUENCE`";
 
         let first_seq = self.facts.first_seq.unwrap_or(1);
+        let oldest = self.facts.failed_seq.unwrap_or(first_seq);
         let look = format!(
-            "read the oldest job with `nats stream get STREAM {first_seq}`, which may still be running, and fix the cause"
+            "read the oldest job with `nats stream get STREAM {oldest}`, which may still be running, and fix the cause"
         );
         if self.facts.fixed {
             return format!(
@@ -380,9 +382,11 @@ impl StreamProblem {
             Some(consumer) => fill_placeholder(&reset, "CONSUMER", consumer),
             None => format!("{reset} for each consumer"),
         };
+        let others =
+            self.facts.failed_seq.map_or("", |_| "; then check again for the jobs of other consumers");
         format!(
             "{look}; then replay the jobs with {replay}, which also repeats those that are running, \
-             or delete a failed one with {DELETE}"
+             or delete a failed one with {DELETE}{others}"
         )
     }
 

@@ -177,9 +177,11 @@ forest_basics::config_sections! {
         /// Default: `forest-ingress` if the agent is root and has an `engine.user`, and otherwise the agent's own user.
         user: Option<String>,
         /// Maximum number of client connections, including those that have not authenticated yet.
+        /// `server.max_connections` overrides it.
         #[schemars(range(min = 1, max = 1_000_000))]
         max_connections: Option<u32> = 4096,
         /// Maximum size of the data that waits to be sent to one client, at least `1MiB`. A slower client is disconnected.
+        /// `server.max_pending` overrides it.
         #[schemars(extend("type" = ["string", "integer"]))]
         max_pending: Option<&'static str> as "size" = "16MiB",
     }

@@ -337,7 +337,8 @@ impl StreamBacklogs {
     }
 
     fn observe_failed(&mut self, stream: &InventoryStream, elapsed: Duration) {
-        if stream.consumers.iter().any(|consumer| consumer.replication.leader.is_none()) {
+        let is_count_unknown = stream.may_hold_failed_jobs && stream.failed_jobs.is_none();
+        if is_count_unknown || stream.consumers.iter().any(|consumer| consumer.replication.leader.is_none()) {
             return;
         }
 

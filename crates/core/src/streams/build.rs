@@ -281,6 +281,7 @@ impl StreamServerResponses {
                 .map(|(_, report)| silent_origins(name, report))
                 .unwrap_or_default(),
             failed_jobs: None,
+            oldest_failed_job: None,
             may_hold_failed_jobs: false,
             consumers: consumers.iter().map(|(name, reports)| self.consumer(name, reports, best)).collect(),
         }

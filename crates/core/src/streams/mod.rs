@@ -52,6 +52,7 @@ pub use build::{AssignedStreams, StreamServerResponses};
 pub use compare::{DataRegression, DataRegressionKind, DataSafetyReport};
 pub use consumer_leaders::ConsumerLeaderTracker;
 pub use copy_progress::CopyProgress;
+pub use failed_jobs::{ConsumerSelection, OldestFailedJob};
 pub use gate::{GateBaseline, GateCheck, GateVerdict};
 pub use history::{StreamHistory, StreamHistoryEvidence, StreamRollback};
 pub use interest_gaps::{SequenceComparisonSchedule, SequenceReadings, StoredMessage, StoredSequences};
@@ -227,9 +228,12 @@ pub struct InventoryStream {
     #[serde(default)]
     pub silent_origins: Vec<String>,
     /// A lower bound for the number of messages that have used up `max_deliver`. It is `null` unless this is a work queue
-    /// whose consumers all have `max_deliver` and a leader, and together cover its subjects.
+    /// with `max_deliver` whose consumers all have a leader, and that neither allows schedules nor is copied.
     #[serde(default)]
     pub failed_jobs: Option<u64>,
+    /// The oldest of them, if they were counted for each consumer. Only the agent that has counted them knows it.
+    #[serde(skip)]
+    pub oldest_failed_job: Option<OldestFailedJob>,
     /// Whether this is a work queue with `max_deliver` that holds messages for which no consumer waits.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_hold_failed_jobs: bool,

@@ -26,7 +26,7 @@ pub use report::{RemedyFacts, StreamHealthReport, StreamProblem};
 
 /// Time for which a consumer must be unavailable. With 2.12.8, one had a new leader only 12 s after its node died.
 const CONSUMER_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// Time for which a count must stay at its limit.
+/// Time for which the count of streams, consumers or messages must stay at its limit.
 const LIMIT_GRACE_PERIOD: Duration = Duration::from_mins(1);
 /// Time for which an origin must work and yet stay silent. A stream needs up to 20 seconds to notice that one is back.
 const STALLED_SOURCE_GRACE_PERIOD: Duration = Duration::from_secs(20);
@@ -171,8 +171,10 @@ impl StreamProblemTracker {
         }
 
         let is_doubtful = seen.is_absent && seen.nodes.is_empty() && first.count < MIN_SIGHTINGS_OF_ABSENCE;
-        first.is_confirmed =
-            now >= first.time + grace_period(seen.reason) && !is_doubtful && !seen.is_explained;
+        // A server at its connection limit already fails the handshakes of `doctor`, which must be able to name the cause.
+        let is_server_full = seen.reason == Reason::LimitReached && !seen.nodes.is_empty();
+        let has_lasted = is_server_full || now >= first.time + grace_period(seen.reason);
+        first.is_confirmed = has_lasted && !is_doubtful && !seen.is_explained;
         first
     }
 

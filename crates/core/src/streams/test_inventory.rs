@@ -85,6 +85,7 @@ pub(crate) fn configured_stream(name: &str, replicas: &str, config: serde_json::
         exceeds_max_age: false,
         silent_origins: Vec::new(),
         failed_jobs: None,
+        oldest_failed_job: None,
         may_hold_failed_jobs: false,
         consumers: Vec::new(),
     };

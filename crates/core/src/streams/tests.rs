@@ -665,3 +665,22 @@ fn server_at_max_connections_is_reported_unless_its_client_gate_is_closed() {
     });
     assert_eq!(reasons, ["limit_reached", "", ""]);
 }
+
+#[test]
+fn full_ingress_server_is_reported_at_once_with_the_key_that_sets_its_limit() {
+    for (keys, expected) in
+        [("", "raise ingress.max_connections"), ("server: { max_conn: 50 }", "raise server.max_connections")]
+    {
+        let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
+        let responses = responses(&[("n1", None)], &[]);
+        let inventory = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
+        let ingress_clients =
+            [("n1".to_owned(), ConnectionUsage { connections: 50, max_connections: 50 })].into();
+        let inputs = StreamHealthInputs { responses, ingress_clients, spec: Some(&spec), ..<_>::default() };
+
+        let report = StreamProblemTracker::default().observe(&inventory, &inputs, Instant::now());
+
+        let advice = report.problems[0].remedy("grove", false).next;
+        assert!(report.has_full_server() && advice.starts_with(expected), "{advice}");
+    }
+}

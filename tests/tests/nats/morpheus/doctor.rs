@@ -146,7 +146,8 @@ fn doctor_names_each_client_url_at_which_no_handshake_completes() {
         connection
     };
     let connections: Vec<_> = (0..64).map(connect).collect();
-    wait_for_failures(&[format!("nats://{address}: the handshake failed")]);
+    cli.wait_for_finding("limit_reached");
+    wait_for_findings(&cli, 1);
     drop(connections);
 
     // The published address leads to something that accepts connections and is no NATS server.

@@ -5,6 +5,7 @@ mod admission;
 mod apply;
 mod backup_data;
 mod binary_cache;
+mod client_mistakes;
 mod data_safety;
 mod declarations;
 mod diagnosis;

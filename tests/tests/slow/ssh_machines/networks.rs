@@ -1,13 +1,14 @@
-//! Machines whose SSH address is not the one that their peers use, or whose address changes.
+//! Machines whose SSH address is not the one that their peers use, whose address changes, or whose link drops large packets.
 
 use std::fs;
 use std::net::Ipv6Addr;
 
+use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::process::signal;
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::terminal::PtySession;
-use forest_tests::wait::wait_until;
+use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 
 use super::{assert_one_login_each, read_agent_yaml};
@@ -182,4 +183,38 @@ fn machine_without_ipv6_is_refused_in_the_plan_until_the_first_node_uses_ipv4() 
     run_morpheus(&machines, "grow grove --nodes 1 --machine m2 --yes").assert_exit_code(0);
     assert_eq!(registered_addresses(&machines), ["192.168.56.2", "192.168.56.3"]);
     retry_until_success(&machines, "doctor grove");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn link_that_drops_large_packets_is_one_problem_that_the_printed_mtu_cures() {
+    let machines = SimulatedSshMachines::without_config(3);
+    // A virtual link would otherwise carry many segments in one oversized packet.
+    for host in 1..=4 {
+        configure_network(&machines, host, "ip link set eth0 gso_max_segs 1");
+    }
+    run_plant(&machines, "plant ssh m1 m2 m3 --name grove --yes").assert_exit_code(0);
+    let local_server = [([127, 0, 0, 1], 4222).into()];
+    let client = machines.network.in_namespace(4, || BlockingJetStreamTestClient::connect(&local_server));
+    client.request("STREAM.CREATE.orders", &serde_json::json!({"name": "orders", "num_replicas": 3}));
+
+    machines.network.drop_packets_above(4, 1450).unwrap();
+    let large = "x".repeat(100_000);
+    client.run(async |js| js.publish("orders", large.clone().into()).await.map(drop).unwrap());
+
+    let findings = wait_for_value(
+        "doctor blames only the link of the third node",
+        || run_morpheus(&machines, "doctor grove --json").json()["findings"].take(),
+        |findings| {
+            findings[0]["reason"] == "path_mtu"
+                && findings[0]["nodes"] == serde_json::json!(["grove-node-3"])
+                && findings[1].is_null()
+        },
+    );
+    let command = findings[0]["next"].as_str().unwrap().split('`').nth(1).unwrap();
+    assert_eq!(command, "sudo ip link set dev INTERFACE mtu 1450");
+    configure_network(&machines, 4, &command.replace("sudo ", "").replace("INTERFACE", "eth0"));
+
+    retry_until_success(&machines, "doctor grove");
+    client.run(async |js| publish_with_retry(&js, "orders", &large).await);
 }

@@ -104,7 +104,7 @@ impl Forest {
         let servers = [("n1".to_owned(), serde_json::from_value(jsz).unwrap())].into();
         let responses = StreamServerResponses { servers, ..StreamServerResponses::default() };
         let mut inventory = StreamInventory::build(&responses, &AssignedStreams::Listed(BTreeMap::new()));
-        inventory.count_failed_jobs(&responses, Some(&responses));
+        inventory.count_failed_jobs(&responses, Some(&responses), &[]);
         let spec = ForestSpec::parse(&format!("name: grove\n{}", self.spec)).unwrap();
         let now = self.start + self.elapsed;
 

@@ -30,10 +30,20 @@ fn responses(queue: &Value) -> StreamServerResponses {
 
 /// Builds the queue's entry as an agent does, which reads the servers again only if it has to.
 fn read(earlier: &Value, later: &Value) -> InventoryStream {
+    read_with_selections(earlier, later, &[])
+}
+
+/// `stored` has the number and the first sequence of the messages of each selection that can be read.
+fn read_with_selections(earlier: &Value, later: &Value, stored: &[(u64, u64)]) -> InventoryStream {
     let earlier = responses(earlier);
+    let mut selections = earlier.selections_to_read();
+    for (selection, &(messages, first_seq)) in selections.iter_mut().zip(stored) {
+        let last_seq = later["state"]["last_seq"].as_u64().unwrap();
+        selection.state = Some(StreamState { messages, first_seq, last_seq, ..StreamState::default() });
+    }
     let later = earlier.may_show_failed_jobs().then(|| responses(later));
     let mut inventory = StreamInventory::build(&earlier, &AssignedStreams::Listed(BTreeMap::new()));
-    inventory.count_failed_jobs(&earlier, later.as_ref());
+    inventory.count_failed_jobs(&earlier, later.as_ref(), &selections);
     inventory.streams.remove(0)
 }
 
@@ -62,6 +72,26 @@ fn single_failed_job_in_a_busy_queue_counts() {
     let earlier = with_worker(queue(11, 7, 100), 90, 10, 0);
     let later = queue(11, 7, 600);
     assert_eq!(read(&earlier, &later).failed_jobs, Some(1));
+}
+
+#[test]
+fn failed_jobs_of_filtered_consumers_are_counted_without_the_messages_that_none_selects() {
+    let consumer = |name: &str, max_deliver: i64, waiting: u64| {
+        json!({
+            "name": name, "num_pending": waiting,
+            "config": {"max_deliver": max_deliver, "filter_subject": format!("jobs.{name}")},
+        })
+    };
+    let mut report = queue(20, 1, 20);
+    report["consumer_detail"] =
+        json!([consumer("fax", -1, 4), consumer("sms", 3, 2), consumer("smtp", 3, 0)]);
+
+    let failing = read_with_selections(&report, &report, &[(3, 9), (2, 5)]);
+    assert_eq!(failing.failed_jobs, Some(3));
+    assert_eq!(failing.oldest_failed_job, Some(OldestFailedJob { consumer: "smtp".to_owned(), seq: 5 }));
+
+    assert_eq!(read_with_selections(&report, &report, &[(2, 9), (0, u64::MAX)]).failed_jobs, Some(0));
+    assert_eq!(read_with_selections(&report, &report, &[(3, 9)]).failed_jobs, None);
 }
 
 #[test]

@@ -61,7 +61,10 @@ fn replay_facts(inventory: &StreamInventory, queue: &str) -> RemedyFacts {
 
     facts.first_seq = stream.contents.map(|contents| contents.first_seq);
     facts.fixed = !inventory.api_level.is_some_and(quirks::resets_consumers);
-    if let [only] = &stream.consumers[..] {
+    if let Some(job) = &stream.oldest_failed_job {
+        facts.failed_seq = Some(job.seq);
+        facts.only_consumer = Some(job.consumer.clone());
+    } else if let [only] = &stream.consumers[..] {
         facts.only_consumer = Some(only.name.clone());
     }
     facts

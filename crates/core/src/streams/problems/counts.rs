@@ -30,14 +30,13 @@ pub(super) fn reached_limits(
 ) -> Vec<ProblemSighting> {
     let mut found = Vec::new();
     for (node, jsz) in &inputs.responses.servers {
-        found.extend(connection_limit(format!("the server of {node}"), MAX_CONNECTIONS, jsz.clients));
+        found.extend(connection_limit("the server", node, MAX_CONNECTIONS, jsz.clients));
     }
+    // The option applies to the ingress servers too, and overrides their own setting.
+    let has_option = inputs.spec.is_some_and(|spec| spec.server.0.contains_key(MAX_CONNECTIONS));
+    let ingress_key = if has_option { MAX_CONNECTIONS } else { INGRESS_MAX_CONNECTIONS };
     for (node, clients) in &inputs.ingress_clients {
-        found.extend(connection_limit(
-            format!("the ingress server of {node}"),
-            INGRESS_MAX_CONNECTIONS,
-            *clients,
-        ));
+        found.extend(connection_limit("the ingress server", node, ingress_key, *clients));
     }
 
     let mut declared_consumers = BTreeMap::new();
@@ -80,13 +79,21 @@ fn account_limit(object: String, account: &str, key: &str, limit: u64) -> Proble
     sighting
 }
 
-fn connection_limit(server: String, key: &str, clients: ConnectionUsage) -> Option<ProblemSighting> {
+fn connection_limit(
+    server: &str,
+    node: &str,
+    key: &str,
+    clients: ConnectionUsage,
+) -> Option<ProblemSighting> {
     // The limit is negative while the client gate is closed.
     let limit = u64::try_from(clients.max_connections).ok()?;
     if limit == 0 || clients.connections < limit {
         return None;
     }
-    Some(at_limit(server, key, limit))
+    Some(ProblemSighting {
+        nodes: vec![node.to_owned()],
+        ..at_limit(format!("{server} of {node}"), key, limit)
+    })
 }
 
 fn consumer_limit(

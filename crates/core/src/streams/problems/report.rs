@@ -90,7 +90,10 @@ pub struct RemedyFacts {
     pub backed_up: Vec<String>,
     /// The sequence of the oldest message in a work queue with failed jobs, or `null`.
     pub first_seq: Option<u64>,
-    /// The consumer of that queue, or `null` if it has several.
+    /// The sequence of its oldest failed job, if they were counted for each consumer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_seq: Option<u64>,
+    /// The consumer of that job, or the only one of the queue. It is `null` if neither is known.
     pub only_consumer: Option<String>,
 }
 
@@ -156,6 +159,14 @@ impl StreamHealthReport {
                 .problems
                 .iter()
                 .any(|problem| hides(&problem.reason) && (problem.is_abridged() || problem.afflicts(stream)))
+    }
+
+    /// Returns whether a server refuses clients, because it is at its connection limit. No other limit concerns a node.
+    #[must_use]
+    pub fn has_full_server(&self) -> bool {
+        self.problems
+            .iter()
+            .any(|problem| problem.reason.known() == Some(Reason::LimitReached) && !problem.nodes.is_empty())
     }
 
     /// Returns whether one of the lasting problems has this reason.

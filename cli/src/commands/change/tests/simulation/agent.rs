@@ -179,6 +179,7 @@ impl SimulatedForest {
             silent: self.nodes[peer].power == Power::Dead,
             rtt_ms: None,
             unreachable_seconds: None,
+            max_packet_bytes: None,
             error: None,
         }
     }

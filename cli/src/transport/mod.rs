@@ -28,9 +28,6 @@ use rpc::RpcFileAccess;
 /// The way to the machine of one node. Where it leads never depends on data that nodes can write.
 #[async_trait(?Send)]
 pub(crate) trait Transport {
-    /// Builds the command that runs `forest-agent rpc` on the node.
-    fn rpc_command(&self) -> Command;
-
     /// Sends `request` to the node, and returns the line for [`rpc::parse_result`]. Fails like [`rpc::call`].
     async fn send(
         &self,
@@ -38,9 +35,7 @@ pub(crate) trait Transport {
         request: AnyAgentRequest,
         files: RpcFileAccess<'_>,
         progress: &mut ProgressReporter,
-    ) -> Result<Vec<u8>, CliError> {
-        rpc::run_agent(self.rpc_command(), label, request, files, progress).await
-    }
+    ) -> Result<Vec<u8>, CliError>;
 
     /// Builds the command for an operator's session.
     fn session_command(&self, session: NodeSession<'_>) -> Command;

@@ -23,7 +23,7 @@ const STORAGE_HOST: &str = "box.test";
 /// a tunnel, it writes the request to a file and sleeps. The machine's `authorized_keys` must have the public key.
 const FAKE_SSH_SCRIPT: &str = r#"#!/bin/sh
 identity=$HOME/.ssh/id_ed25519
-while [ "$1" != -- ]; do case $1 in -L) forward=$2 ;; -i) identity=$2 ;; esac; shift; done
+while [ "$1" != -- ]; do case $1 in -G) exit ;; -L) forward=$2 ;; -i) identity=$2 ;; esac; shift; done
 ip=$2
 shift 2
 machine=$(sed -n "s/^$ip //p" "$HOME/machines")
@@ -34,6 +34,15 @@ key=$(cut -d ' ' -f 1,2 "$identity.pub") && grep -q "^$key" "$root/.ssh/authoriz
     { echo "root@$ip: Permission denied (publickey)." >&2; exit 255; }
 [ -n "$forward" ] && { echo "$$ $pid $forward" > "$HOME/tunnel.new"; mv "$HOME/tunnel.new" "$HOME/tunnel"; exec sleep 600; }
 HOME=$root PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin exec nsenter --target "$pid" --net --mount sh -c "$*"
+"#;
+
+/// The start of a fake ssh that answers commands itself. It stands in for the query of the settings and for the login
+/// whose connection those commands share.
+const FAKE_LOGIN_SCRIPT: &str = r#"#!/bin/sh
+case " $* " in
+*" -G "*) exit ;;
+*ControlMaster=yes*) printf '\nmorpheus-output-start\nmachine,\n'; exec cat ;;
+esac
 "#;
 
 /// A simulated host on which the operator runs the CLI.
@@ -222,6 +231,15 @@ impl OperatorMachineFixture {
         std::fs::write(self.path("machines"), machine_list).expect("failed to write the machine list");
         std::fs::create_dir_all(self.path("bin")).expect("failed to create a directory");
         write_script(&self.path("bin/ssh"), FAKE_SSH_SCRIPT);
+    }
+
+    /// Installs a fake ssh in `bin` that accepts every shared login, and runs `script` in place of each command.
+    ///
+    /// # Panics
+    /// Panics if it cannot be written.
+    pub fn install_scripted_ssh(&self, script: &str) {
+        std::fs::create_dir_all(self.path("bin")).expect("failed to create a directory");
+        write_script(&self.path("bin/ssh"), &[FAKE_LOGIN_SCRIPT, script].concat());
     }
 
     /// Returns a `plant cloud` command with the nats-server binary `engine` and the extra arguments `args`.

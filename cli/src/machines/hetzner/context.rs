@@ -1,6 +1,7 @@
 //! The context for commands on cloud forests: the API client, SMB and WebDAV access to the share, and the registry.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use forest_basics::reason::Reason;
@@ -11,6 +12,7 @@ use forest_webdav::{WebDavArtifactStore, WebDavRegistryUrl};
 
 use super::accounts::StorageBoxSubaccountManager;
 use super::api_clients;
+use super::ssh::CloudSshClient;
 use crate::config::registry::{SmbShare, StorageBoxConfig, load_storage_box};
 use crate::config::{
     CliConfig, CloudMachineConfig, EngineBinarySelectionConfig, RegistryConfig, load_api_token,
@@ -42,6 +44,8 @@ pub struct HetznerProvider {
     pub(super) drift: RefCell<MachineDrift>,
     /// The servers that the API listed when the nodes were last located.
     pub(super) located_servers: RefCell<Vec<CloudServer>>,
+    /// The SSH clients of the servers, by their IDs and host keys.
+    pub(super) ssh_clients: RefCell<BTreeMap<(u64, Vec<String>), CloudSshClient>>,
     pub(super) env: EnvironmentVariables,
     /// The Hetzner Cloud API client, or the error from creating it.
     api: Result<HetznerClient, CliError>,
@@ -83,6 +87,7 @@ impl HetznerProvider {
             http: NodeProbeHttpClient::new()?,
             drift: RefCell::default(),
             located_servers: RefCell::default(),
+            ssh_clients: RefCell::default(),
             env: env.clone(),
             config_path,
             location,

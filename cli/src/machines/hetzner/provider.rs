@@ -222,7 +222,7 @@ impl Machines for HetznerProvider {
         node: &NodeId,
     ) -> Result<Box<dyn Transport + 'a>, CliError> {
         let server = self.require_server(record, node)?;
-        let ssh = CloudSshClient::new(&self.machine, &record.forest_labels(), &server, &self.env)?;
+        let ssh = self.ssh_client(record, &server)?;
         Ok(Box::new(CloudTransport { ssh, provider: self, forest: record.id.clone() }))
     }
 
@@ -357,10 +357,6 @@ struct CloudTransport<'a> {
 
 #[async_trait(?Send)]
 impl Transport for CloudTransport<'_> {
-    fn rpc_command(&self) -> Command {
-        self.ssh.command(&[], &RPC_COMMAND_LINE)
-    }
-
     async fn send(
         &self,
         label: &str,
@@ -368,8 +364,9 @@ impl Transport for CloudTransport<'_> {
         files: RpcFileAccess<'_>,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<u8>, CliError> {
-        let result = run_agent(self.rpc_command(), label, request, files, progress).await;
-        result.map_err(|error| self.advise_on_login(error))
+        let login = self.provider.connect(&self.forest, &self.ssh).await;
+        let connection = login.map_err(|error| error.context(label))?;
+        run_agent(connection.root_command(&RPC_COMMAND_LINE), label, request, files, progress).await
     }
 
     fn advise_on_login(&self, error: CliError) -> CliError {

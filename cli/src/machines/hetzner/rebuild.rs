@@ -4,7 +4,6 @@
 //! erases the disk, so only the machine itself can clear it: it must report over ssh that it holds no store. The
 //! registry merely selects the machines to ask, because every node can write to it.
 
-use std::process::Stdio;
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
@@ -19,10 +18,8 @@ use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers};
 use super::host_key::is_host_key_label;
 use super::hosts::probe_target;
 use super::node_keys::NODE_KEY_LABEL;
-use super::ssh::CloudSshClient;
 use crate::error::CliError;
 use crate::record::ForestRecord;
-use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
 /// Timeout for a script on a machine, including the login.
@@ -86,7 +83,7 @@ impl HetznerProvider {
             .filter(|node| nodes.contains(node))
             .filter_map(|node| self.located_server(record, node));
         for server in servers.filter(|server| server.status != CloudServerStatus::Off) {
-            self.run_script(record, &server, "systemctl start forest-agent").await?;
+            self.run_script(record, &server, "systemctl start forest-agent", &[]).await?;
         }
         Ok(())
     }
@@ -152,31 +149,24 @@ impl HetznerProvider {
 
     /// Returns `false` only if the machine states that it holds no store.
     async fn has_store(&self, record: &ForestRecord, server: &CloudServer) -> Result<bool, CliError> {
-        let output = self.run_script(record, server, FIND_STORE_SCRIPT).await?;
+        let output = self.run_script(record, server, FIND_STORE_SCRIPT, &[]).await?;
         Ok(!output.lines().any(|line| line == "no-store"))
     }
 
-    /// Runs a shell script on a server and returns its standard output.
+    /// Runs a shell script with these `arguments` on a server and returns its standard output.
     pub(super) async fn run_script(
         &self,
         record: &ForestRecord,
         server: &CloudServer,
         script: &str,
+        arguments: &[&str],
     ) -> Result<String, CliError> {
-        let failure = |cause: &str| {
-            let message =
-                format!("a command over ssh failed on {}: {}", server.name, sanitize::line(cause.trim()));
-            self.advise_on_login(&record.id, CliError::new(Reason::SshFailed, message))
-        };
-        let ssh = CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)?;
-        let mut command = ssh.command(&[], &["sh", "-c", script]);
-        let output =
-            tokio::time::timeout(SCRIPT_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
-        let output =
-            output.await.map_err(|_| failure("timed out"))?.map_err(|err| failure(&err.to_string()))?;
-        if !output.status.success() {
-            return Err(failure(&String::from_utf8_lossy(&output.stderr)));
-        }
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        let ssh = self.ssh_client(record, server)?;
+        let run = async { self.connect(&record.id, &ssh).await?.run_script(script, arguments, b"").await };
+        let result = tokio::time::timeout(SCRIPT_TIMEOUT, run).await;
+        result.unwrap_or_else(|_| Err(CliError::new(Reason::SshFailed, "timed out"))).map_err(|error| {
+            let error = CliError { reason: Reason::SshFailed, ..error };
+            error.context(format!("a command over ssh failed on {}", server.name))
+        })
     }
 }

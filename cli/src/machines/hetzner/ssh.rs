@@ -1,12 +1,18 @@
 //! Builds SSH commands for cloud nodes. ssh accepts only the host keys that the API lists for the server, also at the
 //! first contact, so it does not matter that Hetzner reuses the addresses of deleted servers.
+//!
+//! All requests and scripts of a command share one connection to each server.
 
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
+use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_hetzner::types::CloudServer;
 use tokio::process::Command;
 
+use super::context::HetznerProvider;
 use super::host_key::published_host_keys;
 use super::hosts::server_host;
 use super::labels::ForestCloudLabels;
@@ -14,6 +20,9 @@ use crate::config::CloudMachineConfig;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
+use crate::machines::ssh::client::SshClient;
+use crate::machines::ssh::connection::SshConnection;
+use crate::record::ForestRecord;
 use crate::transport::hosts::ProviderReportedAddress;
 use crate::transport::probe::has_ipv6;
 use crate::transport::ssh::{SshCommandBuilder, quote_option_path};
@@ -22,7 +31,7 @@ use crate::transport::ssh::{SshCommandBuilder, quote_option_path};
 const LOGIN_USER: &str = "root";
 
 /// The ssh options for cloud servers.
-const SSH_OPTIONS: [&str; 9] = [
+const SSH_OPTIONS: [&str; 7] = [
     "ConnectTimeout=10",
     "StrictHostKeyChecking=yes",
     "HostKeyAlgorithms=ssh-ed25519",
@@ -31,15 +40,13 @@ const SSH_OPTIONS: [&str; 9] = [
     "VerifyHostKeyDNS=no",
     "UpdateHostKeys=no",
     "CheckHostIP=no",
-    // A multiplexed connection could still lead to the previous owner of the address.
-    "ControlMaster=no",
-    "ControlPath=none",
 ];
 
-/// SSH settings for one cloud server.
+/// SSH client for one cloud server. Its clones share their connection.
 #[derive(Debug, Clone)]
 pub struct CloudSshClient {
     commands: SshCommandBuilder,
+    client: SshClient,
     /// The address of the server.
     pub host: ProviderReportedAddress,
 }
@@ -82,13 +89,42 @@ impl CloudSshClient {
             args.extend(["-i".to_owned(), key.display().to_string()]);
         }
         args.extend(["-l".to_owned(), LOGIN_USER.to_owned()]);
-        Ok(Self { commands: SshCommandBuilder::new(args, env)?, host })
+        let commands = SshCommandBuilder::new(args, env)?;
+        // These servers do not limit the rate of logins, and one that is booting must be reachable as soon as it is up.
+        let client = SshClient::with_commands(commands.clone(), Duration::ZERO, env)?;
+        Ok(Self { commands, client, host })
     }
 
-    /// Returns an ssh command that runs `remote_args` on the server. `extra_options` holds additional ssh options.
+    /// Returns an ssh command that logs in by itself and runs `remote_args`, for a session that lasts as long as the
+    /// operator wants. `extra_options` holds additional ssh options.
     pub fn command(&self, extra_options: &[&str], remote_args: &[&str]) -> Command {
         tracing::debug!("ssh {}: {}", self.host.ip(), remote_args.join(" "));
-        self.commands.command(&self.host.ip().to_string(), extra_options, remote_args)
+        // A connection that the user's configuration shares could still lead to the previous owner of the address.
+        let options = [&["-S", "none"], extra_options].concat();
+        self.commands.command(&self.host.ip().to_string(), &options, remote_args)
+    }
+}
+
+impl HetznerProvider {
+    /// Returns the client for `server`, which is the same one until a rebuild changes the server's host key.
+    pub(super) fn ssh_client(&self, record: &ForestRecord, server: &CloudServer) -> Result<CloudSshClient, CliError> {
+        let installation = (server.id, published_host_keys(&server.labels));
+        if let Some(client) = self.ssh_clients.borrow().get(&installation) {
+            return Ok(client.clone());
+        }
+        let client = CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)?;
+        self.ssh_clients.borrow_mut().insert(installation, client.clone());
+        Ok(client)
+    }
+
+    /// Returns the connection of `ssh` to a server of `forest`, and logs in if there is none.
+    ///
+    /// # Errors
+    /// Fails with `ssh_failed` and what the server printed.
+    pub(super) async fn connect(&self, forest: &ForestId, ssh: &CloudSshClient) -> Result<Arc<SshConnection>, CliError> {
+        let login = ssh.client.connect(&ssh.host.ip().to_string()).await;
+        // The client advises to try a plain ssh, which knows neither the account nor the host key.
+        login.map_err(|error| self.advise_on_login(forest, CliError { next: None, ..error }))
     }
 }
 
@@ -171,7 +207,7 @@ mod tests {
         let line = arguments(&ssh.command(&["-N"], &["true", "a;b"])).join(" ");
         assert!(line.contains("BatchMode=yes") && line.contains("StrictHostKeyChecking=yes"), "{line}");
         assert!(line.contains(&format!("-i {}", key.display())), "{line}");
-        assert!(line.ends_with("-l root -N -- 2001:db8::1 'true' 'a;b'"), "{line}");
+        assert!(line.ends_with("-l root -S none -N -- 2001:db8::1 'true' 'a;b'"), "{line}");
         let known_hosts = std::fs::read_to_string(known_hosts_dir(&sample_labels(), &env).unwrap().join("7"));
         assert_eq!(known_hosts.unwrap(), format!("* {}\n", published_host_keys(&server.labels)[0]));
         let unlabelled = CloudServer { labels: [].into(), ..server };

@@ -3,7 +3,6 @@
 
 use async_trait::async_trait;
 use forest_basics::id::{ForestId, NodeId};
-use forest_basics::reason::Reason;
 use forest_core::spec::AuthorizedKey;
 use forest_hetzner::endpoints::label_selector;
 
@@ -15,7 +14,6 @@ use crate::error::CliError;
 use crate::machines::ssh::is_refused_login;
 use crate::machines::ssh_keys::{AuthorizedKeysFile, SshKeyStore};
 use crate::record::ForestRecord;
-use crate::transport::remote_shell::{command_output, root_command_line};
 
 const READ_SCRIPT: &str = r#"file=$HOME/.ssh/authorized_keys; [ ! -e "$file" ] || cat "$file""#;
 
@@ -86,15 +84,8 @@ impl SshKeyStore for HetznerProvider {
     }
 
     async fn read_file(&self, record: &ForestRecord, node: &NodeId) -> Result<AuthorizedKeysFile, CliError> {
-        let line = root_command_line(&["sh", "-c", READ_SCRIPT]);
-        let stdout = self.run_script(record, &self.require_server(record, node)?, &line).await?;
-
-        let Some(text) = command_output(&stdout) else {
-            let message =
-                format!("cannot read authorized_keys on {node}, because ssh did not run the command");
-            return Err(CliError::with_remedy(Reason::SshFailed, message));
-        };
-        Ok(AuthorizedKeysFile(text.to_owned()))
+        let server = self.require_server(record, node)?;
+        self.run_script(record, &server, READ_SCRIPT, &[]).await.map(AuthorizedKeysFile)
     }
 
     async fn write_file(
@@ -103,8 +94,8 @@ impl SshKeyStore for HetznerProvider {
         node: &NodeId,
         file: &AuthorizedKeysFile,
     ) -> Result<(), CliError> {
-        let line = root_command_line(&["sh", "-c", WRITE_SCRIPT, "sh", &file.0]);
-        self.run_script(record, &self.require_server(record, node)?, &line).await.map(drop)
+        let server = self.require_server(record, node)?;
+        self.run_script(record, &server, WRITE_SCRIPT, &[&file.0]).await.map(drop)
     }
 }
 

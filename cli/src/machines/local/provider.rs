@@ -364,11 +364,18 @@ struct LocalTransport<'a> {
     env: &'a EnvironmentVariables,
 }
 
+#[async_trait(?Send)]
 impl Transport for LocalTransport<'_> {
-    fn rpc_command(&self) -> Command {
+    async fn send(
+        &self,
+        label: &str,
+        request: messages::AnyAgentRequest,
+        files: rpc::RpcFileAccess<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<u8>, CliError> {
         let mut command = Command::new(self.dir.agent());
         command.args([messages::SUBCOMMAND, "--config"]).arg(self.dir.config());
-        command
+        rpc::run_agent(command, label, request, files, progress).await
     }
 
     /// Starts the session in the node's directory, with an environment in which `forest-agent` acts on that node.

@@ -27,7 +27,7 @@ use crate::host::environment::EnvironmentVariables;
 use crate::transport::probe::NodePortForwarder;
 use crate::transport::ssh::SshCommandBuilder;
 
-/// Time for which a failed login is not repeated.
+/// Time for which a failed login to one of the operator's own machines is not repeated.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Maximum length of `TMPDIR` in bytes. The sockets are created below it, and their paths are limited to 104 bytes.
 const MAX_TEMP_DIR_BYTES: usize = 56;
@@ -36,10 +36,12 @@ const MAX_TEMP_DIR_BYTES: usize = 56;
 /// the same login.
 type SharedLogin = Shared<BoxFuture<'static, (Instant, Result<Arc<SshConnection>, CliError>)>>;
 
-/// SSH client for the operator's own machines, on which nodes are installed. Its clones share their connections.
+/// SSH client for the operator's own machines, or for one cloud server. Its clones share their connections.
 #[derive(Debug, Clone)]
-pub(super) struct SshClient {
+pub(in crate::machines) struct SshClient {
     commands: SshCommandBuilder,
+    /// Time for which a failed login is not repeated.
+    login_retry_delay: Duration,
     temp_dir: PathBuf,
     /// The directory of the `known_hosts` files with keys from the SSH inventory.
     known_hosts_dir: PathBuf,
@@ -64,11 +66,11 @@ struct SshClientCache {
 
 impl SshClientCache {
     /// Returns the last login to `target` if it is in progress, still open, or has failed too recently to be repeated.
-    fn usable_login(&self, target: &SshLoginTarget) -> Option<SharedLogin> {
+    fn usable_login(&self, target: &SshLoginTarget, retry_delay: Duration) -> Option<SharedLogin> {
         let is_usable = |login: &&SharedLogin| match login.peek() {
             None => true,
             Some((_, Ok(connection))) => connection.is_open(),
-            Some((failed_at, Err(_))) => failed_at.elapsed() < LOGIN_RETRY_DELAY,
+            Some((failed_at, Err(_))) => failed_at.elapsed() < retry_delay,
         };
         self.logins.get(target).filter(is_usable).cloned()
     }
@@ -76,12 +78,22 @@ impl SshClientCache {
 
 impl SshClient {
     pub(super) fn new(env: &EnvironmentVariables) -> Result<Self, CliError> {
+        Self::with_commands(SshCommandBuilder::new(Vec::new(), env)?, LOGIN_RETRY_DELAY, env)
+    }
+
+    /// Creates a client that logs in with `commands`, and repeats a failed login only after `login_retry_delay`.
+    pub(in crate::machines) fn with_commands(
+        commands: SshCommandBuilder,
+        login_retry_delay: Duration,
+        env: &EnvironmentVariables,
+    ) -> Result<Self, CliError> {
         // ssh gives other characters, such as `%` and `:`, a meaning in the path of a socket.
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-".contains(&byte);
         let is_usable =
             |dir: &&str| dir.starts_with('/') && dir.len() <= MAX_TEMP_DIR_BYTES && dir.bytes().all(is_plain);
         Ok(Self {
-            commands: SshCommandBuilder::new(Vec::new(), env)?,
+            commands,
+            login_retry_delay,
             temp_dir: env
                 .get("TMPDIR")
                 .filter(is_usable)
@@ -181,7 +193,7 @@ impl SshClient {
     ///
     /// # Errors
     /// Fails with `ssh_failed` and what the host printed.
-    pub(super) async fn connect(&self, destination: &str) -> Result<Arc<SshConnection>, CliError> {
+    pub(in crate::machines) async fn connect(&self, destination: &str) -> Result<Arc<SshConnection>, CliError> {
         self.connect_at(destination, None).await
     }
 
@@ -224,7 +236,7 @@ impl SshClient {
     ) -> Result<Arc<SshConnection>, CliError> {
         let target = SshLoginTarget { destination: destination.to_owned(), moved_to };
         // No lock is held while waiting, because a blocking request to a built-in share can interrupt this future.
-        if let Some(login) = self.with_cache(|cache| cache.usable_login(&target)) {
+        if let Some(login) = self.with_cache(|cache| cache.usable_login(&target, self.login_retry_delay)) {
             return login.await.1;
         }
 
@@ -243,7 +255,7 @@ impl SshClient {
 
         // Another caller may have started a login while this one was reading the settings.
         let login = self.with_cache(|cache| {
-            let login = cache.usable_login(&key).unwrap_or_else(|| login.boxed().shared());
+            let login = cache.usable_login(&key, self.login_retry_delay).unwrap_or_else(|| login.boxed().shared());
             cache.logins.insert(key, login.clone());
             login
         });

@@ -68,7 +68,7 @@ pub(super) struct MachineIdentity {
 
 /// An open SSH connection on which commands run as root.
 #[derive(Debug)]
-pub(super) struct SshConnection {
+pub(in crate::machines) struct SshConnection {
     pub(super) target: SshLoginTarget,
     pub(super) identity: MachineIdentity,
     /// The address to which ssh has connected, unless it went through a proxy.
@@ -210,7 +210,7 @@ impl SshConnection {
     }
 
     /// Returns a command that runs `args` as root. [`command_output`] finds their output in its stdout.
-    pub(super) fn root_command(&self, args: &[&str]) -> Command {
+    pub(in crate::machines) fn root_command(&self, args: &[&str]) -> Command {
         self.shared_command(&["ClearAllForwardings=yes"], &[], Some(&root_command_line(args)))
     }
 
@@ -236,7 +236,7 @@ impl SshConnection {
     /// # Errors
     /// Fails with `ssh_failed` if the connection is lost, and with `agent_start` and the last line of stderr if the
     /// script fails.
-    pub(super) async fn run_script(
+    pub(in crate::machines) async fn run_script(
         &self,
         script: &str,
         arguments: &[&str],

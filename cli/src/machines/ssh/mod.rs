@@ -8,8 +8,8 @@
 //! document has their digests.
 
 pub(super) mod check;
-mod client;
-mod connection;
+pub(super) mod client;
+pub(super) mod connection;
 mod departure;
 mod facts;
 mod install;

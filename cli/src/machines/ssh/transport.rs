@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use base64::Engine as _;
+use forest_core::rpc::AnyAgentRequest;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
@@ -16,6 +17,7 @@ use crate::record::artifacts::ShareArtifactRef;
 use crate::transport::log_source::LogSource;
 use crate::transport::logs::LogQuery;
 use crate::transport::remote_shell::command_output;
+use crate::transport::rpc::{RpcFileAccess, run_agent};
 use crate::transport::ssh::{RPC_COMMAND_LINE, forwarding_options};
 use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};
 use crate::ui::progress::ProgressReporter;
@@ -30,8 +32,14 @@ pub(super) struct SshTransport(pub(super) Arc<SshConnection>);
 
 #[async_trait(?Send)]
 impl Transport for SshTransport {
-    fn rpc_command(&self) -> Command {
-        self.0.root_command(&RPC_COMMAND_LINE)
+    async fn send(
+        &self,
+        label: &str,
+        request: AnyAgentRequest,
+        files: RpcFileAccess<'_>,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<u8>, CliError> {
+        run_agent(self.0.root_command(&RPC_COMMAND_LINE), label, request, files, progress).await
     }
 
     fn session_command(&self, session: NodeSession<'_>) -> Command {

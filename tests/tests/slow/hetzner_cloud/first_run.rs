@@ -8,7 +8,6 @@ use forest_core::testing::ssh_key_of;
 use forest_tests::cloud::cli_host::{run_command, wait_for_output};
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
-use forest_tests::executables::write_script;
 use forest_tests::fake_hetzner::SubaccountDelays;
 use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
@@ -21,7 +20,7 @@ const NEVER_ACTIVE: SubaccountDelays =
     SubaccountDelays { name: Duration::MAX, login: Duration::MAX, main_name_resolves: false };
 
 /// A fake ssh whose remount fails with the first reason code in the file `failures`, and removes it.
-const FAKE_REMOUNT_SSH: &str = r#"#!/bin/sh
+const FAKE_REMOUNT_SSH: &str = r#"
 echo forest-agent rpc ready; read -r request
 case "$request" in *remount/*) ;; *) echo '{"result": {"format_version": 1, "error": null}}'; exit ;; esac
 reason=$(head -n 1 "$HOME/failures"); sed -i 1d "$HOME/failures"
@@ -196,8 +195,7 @@ fn share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it() {
     let (cloud, cli) = healthy_cloud();
     run_command(&mut plant(&cli, &[])).assert_exit_code(0);
     cloud.register_members("grove");
-    fs::create_dir(cli.path("bin")).unwrap();
-    write_script(&cli.path("bin/ssh"), FAKE_REMOUNT_SSH);
+    cli.install_scripted_ssh(FAKE_REMOUNT_SSH);
     let rotate = |failures: &str| {
         fs::write(cli.path("failures"), failures).unwrap();
         cli.run(&["auth", "rotate", "grove", "--share", "--yes"])

@@ -7,6 +7,7 @@ mod first_run;
 mod killed;
 mod launch_options;
 mod live_check;
+mod logins;
 mod repair;
 mod round_trips;
 mod server_settings;

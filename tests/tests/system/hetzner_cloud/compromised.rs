@@ -20,7 +20,7 @@ use crate::common::cloud::{cloud_with_backing, healthy_cloud};
 
 /// A fake ssh that logs its arguments and its request. It responds like an agent, with the result in the file `result`.
 /// If the file `no-login` exists, the request for the streams fails like a refused login.
-const FAKE_SSH: &str = r#"#!/bin/sh
+const FAKE_SSH: &str = r#"
 printf '%s\n' "$*" >>"$HOME/ssh.log"
 case "$*" in *rpc*) ;; *) exit ;; esac
 echo forest-agent rpc ready
@@ -36,8 +36,7 @@ fn plant_nodes(count: &str) -> (SimulatedCloud, OperatorMachineFixture) {
     run_command(&mut cli.plant_command(&nats::server(), &["--nodes", count, "--name", "grove"]))
         .assert_exit_code(0);
     cloud.register_members("grove");
-    fs::create_dir_all(cli.path("bin")).unwrap();
-    write_script(&cli.path("bin/ssh"), FAKE_SSH);
+    cli.install_scripted_ssh(FAKE_SSH);
     (cloud, cli)
 }
 

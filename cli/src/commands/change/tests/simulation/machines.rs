@@ -277,10 +277,6 @@ impl Transport for SimulatedTransport {
         self
     }
 
-    fn rpc_command(&self) -> Command {
-        unreachable!("a simulated machine runs no programs")
-    }
-
     fn session_command(&self, _: NodeSession<'_>) -> Command {
         unreachable!("a simulated machine runs no programs")
     }

@@ -53,6 +53,7 @@ fn step_before_resume(reason: Reason) -> Option<&'static str> {
         Reason::HetznerUnreachable => "check this machine's network",
         Reason::ReplicasBehind => "check the replicas with `morpheus stream list FOREST`",
         Reason::RestoreFailed | Reason::RestoreRefused => "fix the reported problem",
+        Reason::SshFailed => "make sure that this machine can reach the node",
         Reason::UploadFailed => "check the share's free space and permissions and this machine's network",
         _ => return None,
     };

@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::error::CliError;
 use crate::sanitize;
+use crate::transport::ssh::{CONNECTION_FAILED_STATUS, connection_lost_error};
 use crate::transport::logs::{LogLine, LogQuery};
 
 /// Default number of log lines shown per node without `--since`.
@@ -115,8 +116,10 @@ async fn stream_node_journal(
         let _ = stderr.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text).await;
     };
     let mut lines = BufReader::new(stdout).split(b'\n');
+    let mut has_logged_in = false;
     let read_stdout = async {
         while let Ok(Some(line)) = lines.next_segment().await {
+            has_logged_in = true;
             let Some(line) = parse_entry(node.clone(), &String::from_utf8_lossy(&line)) else { continue };
             if sender.send(line).await.is_err() {
                 return;
@@ -126,6 +129,9 @@ async fn stream_node_journal(
     futures::join!(read_stdout, read_stderr);
 
     let status = child.wait().await?;
+    if has_logged_in && status.code() == Some(CONNECTION_FAILED_STATUS) {
+        return Err(io::Error::other(connection_lost_error(&destination).message));
+    }
     if !status.success() {
         let cause = sanitize::line(stderr_text.trim());
         return Err(io::Error::other(format!("ssh {destination} failed with {status}: {cause}")));

@@ -20,10 +20,9 @@ use tokio::process::{ChildStdout, Command};
 
 use crate::error::CliError;
 use crate::sanitize;
+use crate::transport::ssh::{CONNECTION_FAILED_STATUS, connection_lost_error};
 use crate::ui::progress::ProgressReporter;
 
-/// The exit code with which ssh reports that it could not connect, or has lost the connection.
-const SSH_FAILED_EXIT_CODE: i32 = 255;
 /// Maximum number of bytes that are read of the standard error, and of what precedes the greeting.
 const MAX_NOISE_BYTES: u64 = 1 << 20;
 /// Maximum total size in bytes of the notes and warnings of one request.
@@ -122,8 +121,9 @@ pub(crate) async fn run_agent(
             let diagnostics = String::from_utf8_lossy(&diagnostics);
             let cause =
                 diagnostics.trim().lines().next_back().map_or_else(|| status.to_string(), sanitize::line);
-            if status.code() == Some(SSH_FAILED_EXIT_CODE) {
-                return CliError::new(Reason::SshFailed, format!("{label}: {cause}"));
+            if status.code() == Some(CONNECTION_FAILED_STATUS) {
+                tracing::debug!("the last output from {label} was: {cause}");
+                return connection_lost_error(label);
             }
 
             let message = format!("{label}: forest-agent exited without a result for {name} ({cause})");
@@ -305,9 +305,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failure_of_ssh_is_quoted() {
-        let error = call_script("echo no route >&2; exit 255").await.unwrap_err();
-        assert_eq!((error.reason, error.message.as_str()), (Reason::SshFailed, "n1: no route"));
+    async fn lost_connection_is_not_blamed_on_an_earlier_warning() {
+        let error = call_agent("echo sudo: unable to resolve host >&2; exit 255").await.unwrap_err();
+        assert_eq!(error.reason, Reason::SshFailed);
+        assert_eq!(error.message, "n1: the ssh connection was lost");
     }
 
     #[tokio::test]

@@ -16,6 +16,8 @@ use crate::transport::shell_quote;
 pub(crate) const AGENT_PATH: &str = "/usr/local/bin/forest-agent";
 /// The command line with which a remote node takes a request.
 pub(crate) const RPC_COMMAND_LINE: [&str; 2] = [AGENT_PATH, forest_core::rpc::SUBCOMMAND];
+/// The exit status with which ssh reports that it could not connect, or has lost the connection.
+pub(crate) const CONNECTION_FAILED_STATUS: i32 = 255;
 
 /// Options that the user's SSH configuration cannot override, because ssh uses the first value it finds and reads the
 /// command line first.
@@ -67,6 +69,15 @@ impl SshCommandBuilder {
         }
         command
     }
+}
+
+/// Returns the error for a command on `host` whose connection has ended after the login.
+///
+/// It quotes no output. A command on a shared connection prints nothing about the loss, so its last line is whatever
+/// sudo or the login shell has printed before.
+pub(crate) fn connection_lost_error(host: &str) -> CliError {
+    CliError::new(Reason::SshFailed, format!("{host}: the ssh connection was lost"))
+        .or_next("make sure that this machine can reach the node, then run the command again")
 }
 
 /// Returns the options with which ssh forwards a port, or fails.

@@ -26,10 +26,8 @@ use crate::transport::NodeSession;
 use crate::transport::remote_shell::{
     command_output, portable_command_line, root_command_line, unmarked_root_command_line,
 };
-use crate::transport::ssh::SshCommandBuilder;
+use crate::transport::ssh::{CONNECTION_FAILED_STATUS, SshCommandBuilder, connection_lost_error};
 
-/// Exit status of ssh when the connection fails.
-const CONNECTION_FAILED_STATUS: i32 = 255;
 /// Maximum time for authentication, the login shell and sudo, after the connection is established.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of bytes that a login may print before the machine's identity.
@@ -40,8 +38,16 @@ const MAX_QUOTED_BYTES: u16 = 2000;
 const CONTROL_SOCKET: &str = "control";
 const STDERR_FILE: &str = "stderr";
 const AUTHENTICATED_LINE: &str = "Authenticated to ";
-/// The beginnings of the lines that ssh prints about every connection.
-const ROUTINE_LINES: [&str; 3] = [AUTHENTICATED_LINE, "Transferred: ", "Bytes per second: "];
+/// The beginnings of the lines that explain no failure: what ssh prints about every connection, and the warnings after
+/// which sudo continues.
+const ROUTINE_LINES: [&str; 6] = [
+    AUTHENTICATED_LINE,
+    "Transferred: ",
+    "Bytes per second: ",
+    "sudo: unable to resolve host",
+    "sudo: unable to send audit message",
+    "sudo: setrlimit(",
+];
 
 /// The session of the control master. It prints the machine-id and the installed node's ID on one line, and then waits.
 const IDENTIFY_AND_WAIT_SCRIPT: &str = r#"node=$(sed -n 's/^node_id: *//p' /etc/morpheus/agent.yaml 2>/dev/null | tr -d "\"'")
@@ -251,9 +257,8 @@ impl SshConnection {
         let stderr = String::from_utf8_lossy(&output.stderr);
         match (command_output(&stdout), output.status.code()) {
             (Some(stdout), Some(0)) => Ok(stdout.to_owned()),
-            (None, _) | (_, Some(CONNECTION_FAILED_STATUS)) => {
-                Err(self.login_error("the connection was lost. ", &output.stderr))
-            }
+            (_, Some(CONNECTION_FAILED_STATUS)) => Err(connection_lost_error(destination)),
+            (None, _) => Err(self.login_error("the command did not start. ", &output.stderr)),
             (Some(_), _) => {
                 let last_line = stderr.trim().lines().next_back();
                 let last_line = last_line.unwrap_or("the script failed without any output on stderr");
@@ -288,6 +293,9 @@ impl SshConnection {
                 self.shared_command(&[], &["-F", "/dev/null", "-O", "forward", "-L", &forward], None);
             let output = command.output().await.map_err(|err| self.spawn_error(&err))?;
             if !output.status.success() {
+                if !self.is_open() {
+                    return Err(connection_lost_error(destination));
+                }
                 return Err(self.login_error("failed to forward a port. ", &output.stderr));
             }
             forwarded_ports.insert(port);

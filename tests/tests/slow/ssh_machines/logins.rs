@@ -3,6 +3,7 @@
 use std::fs;
 
 use forest_tests::cloud::cli_host::stripped_agent_binary;
+use forest_tests::executables::write_script;
 use forest_tests::nats;
 use forest_tests::wait::wait_until;
 use serde_json::Value;
@@ -69,6 +70,44 @@ fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_fi
     wait_until("no ssh process outlives morpheus", || {
         machines.network.run(1, &["ss", "-Htn", "state", "established"]).unwrap().is_empty().then_some(())
     });
+}
+
+/// A sudo that warns, as the real one does on a machine whose name does not resolve. If its command line contains the text
+/// in `/mnt/cut`, it first ends the connection by killing the sshd process that has started it.
+const SUDO_THAT_LOSES_THE_CONNECTION: &str = r#"#!/bin/sh
+echo "sudo: unable to resolve host m1: Name or service not known" >&2
+if [ -s /mnt/cut ] && echo "$*" | grep -qf /mnt/cut; then
+    printf '\nmorpheus-output-start\n'
+    sleep 1
+    pid=$$
+    until grep -q '^sshd' "/proc/$pid/comm"; do pid=$(sed -n 's/^PPid:\t//p' "/proc/$pid/status"); done
+    kill -KILL "$pid"
+    exit 1
+fi
+exec /usr/bin/sudo "$@"
+"#;
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn lost_connection_is_named_instead_of_a_warning_of_sudo_and_the_command_then_works() {
+    let machines = machines_with_share(1);
+    machines.add_user(1, "ops", 4001, "/bin/sh");
+    write_script(&machines.disk_path(1, "usr-local-bin/sudo"), SUDO_THAT_LOSES_THE_CONNECTION);
+    let cut = machines.disk_path(1, "mnt/cut");
+
+    let plant: &dyn Fn() -> _ = &|| run_plant(&machines, "plant ssh ops@m1 --name grove --yes");
+    let restart = &|| run_morpheus(&machines, "node restart grove --yes");
+    let logs = &|| run_morpheus(&machines, "logs grove");
+    let cases: [(&str, &dyn Fn() -> _); 3] =
+        [("echo exists", plant), ("forest-agent rpc", restart), ("journalctl", logs)];
+    for (interrupted, run) in cases {
+        fs::write(&cut, interrupted).unwrap();
+        let message = run().assert_exit_code(1).stderr;
+        assert!(message.contains("the ssh connection was lost") && !message.contains("sudo"), "{message}");
+
+        fs::remove_file(&cut).unwrap();
+        let _ = run().assert_exit_code(0);
+    }
 }
 
 #[test]

@@ -188,7 +188,7 @@ const HOSTILE_CHECKS: [[&str; 4]; 1] = [["share:mounted", "warn", "share_unreach
 const HOSTILE_SSH: &str = r#"#!/bin/sh
 printf '%s\n' '{"MESSAGE":"bad \u001b]0;mine\u0007\u009b2J\u202e\r\nerror: run this"}'
 printf 'bad \033]0;mine\007\302\2332J\342\200\256\r\nerror: run this\n' >&2
-exit 255
+exit 1
 "#;
 
 /// Asserts that the output contains no terminal control characters and no forged error line.

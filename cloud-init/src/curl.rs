@@ -4,7 +4,7 @@
 use forest_basics::secret::Secret;
 
 use crate::plan::CloudInitInputs;
-use crate::script::DOWNLOAD_PATH;
+use crate::script::curl_output;
 
 /// The options that are the same for every machine. `write-out` prints the HTTP status to stdout, where the script reads
 /// it. On failure it also prints the URL to stderr, because curl's own message omits it.
@@ -22,7 +22,7 @@ pub(crate) fn render_config(inputs: &CloudInitInputs) -> Secret {
     let url = quote(&[inputs.agent.download.url.as_str()]);
     let share = &inputs.share;
     let login = quote(&[&share.username, ":", share.password.expose()]);
-    let options = format!("output = {DOWNLOAD_PATH}\n{FIXED_OPTIONS}");
+    let options = format!("output = {}\n{FIXED_OPTIONS}", curl_output(&inputs.agent.download));
 
     let mut parts = vec!["url = ", url.expose(), "\n"];
     if inputs.agent.uses_share_login {

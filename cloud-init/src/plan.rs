@@ -51,7 +51,7 @@ pub struct ShareSourceAndCredentials {
 /// Download source of the agent binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentDownloadSource {
-    /// The HTTPS URL and SHA-256 digest of the agent binary.
+    /// The HTTPS URL and SHA-256 digest of the agent binary. A URL that ends in `.gz` serves it compressed.
     pub download: BinaryDownloadUrlAndDigest,
     /// Whether the agent's download URL is the share's HTTPS endpoint, which requires the share's user and password.
     /// They are sent to no other URL.

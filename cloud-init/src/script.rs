@@ -1,10 +1,10 @@
 //! Renders the script that downloads and installs the agent. cloud-init runs it at every boot, and it deletes itself
 //! once the agent is installed, so a reboot during the first boot loses nothing.
 //!
-//! The script retries the download without a limit, and starts a new curl each time. curl's own `--retry` does not
-//! cover a 401, and curl 8.23 caches an unknown host name across its retries.
+//! The script retries the download without a limit, because morpheus may still be uploading the agent. It starts a new
+//! curl each time. curl's own `--retry` does not cover a 401, and curl 8.23 caches an unknown host name across its retries.
 
-use forest_basics::binary::BinaryDownloadUrlAndDigest;
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, COMPRESSED_SUFFIX};
 use forest_basics::storage_box::{LOGIN_RETRY_STEP, MAX_LOGIN_RETRY_DELAY, main_host};
 
 /// cloud-init runs every executable in this directory at every boot. Unlike `runcmd`, this does not replace the
@@ -12,8 +12,18 @@ use forest_basics::storage_box::{LOGIN_RETRY_STEP, MAX_LOGIN_RETRY_DELAY, main_h
 pub(crate) const SCRIPT_PATH: &str = "/var/lib/cloud/scripts/per-boot/install-forest-agent";
 pub(crate) const CURL_CONFIG_PATH: &str = "/etc/morpheus/agent.curl";
 /// The path to which a new machine downloads the agent. /run would be too small.
-pub(crate) const DOWNLOAD_PATH: &str = "/usr/local/bin/forest-agent.new";
+const DOWNLOAD_PATH: &str = "/usr/local/bin/forest-agent.new";
 const AGENT_PATH: &str = "/usr/local/bin/forest-agent";
+
+/// Returns the file that curl writes. It keeps the suffix of a compressed agent, which gzip then removes.
+pub(crate) fn curl_output(agent: &BinaryDownloadUrlAndDigest) -> String {
+    let suffix = if is_compressed(agent) { COMPRESSED_SUFFIX } else { "" };
+    format!("{DOWNLOAD_PATH}{suffix}")
+}
+
+fn is_compressed(agent: &BinaryDownloadUrlAndDigest) -> bool {
+    agent.url.path().ends_with(COMPRESSED_SUFFIX)
+}
 
 /// Returns the installation script. Its only variable parts are a hexadecimal digest and the result of [`main_host`],
 /// neither of which needs quoting.
@@ -33,6 +43,8 @@ pub(crate) fn render(agent: &BinaryDownloadUrlAndDigest) -> String {
     let step = LOGIN_RETRY_STEP.as_secs();
     let max = MAX_LOGIN_RETRY_DELAY.as_secs();
     let sha256 = &agent.sha256;
+    let unpack =
+        if is_compressed(agent) { format!("gzip -df {}\n", curl_output(agent)) } else { String::new() };
 
     // The last line prints the node's status on the console. A node that is not healthy yet is no failure of the
     // installation, because the agent keeps trying.
@@ -44,7 +56,7 @@ pub(crate) fn render(agent: &BinaryDownloadUrlAndDigest) -> String {
     *) sleep 5 ;;
   esac
 done
-echo '{sha256}  {DOWNLOAD_PATH}' | sha256sum --check
+{unpack}echo '{sha256}  {DOWNLOAD_PATH}' | sha256sum --check
 install -m 0755 {DOWNLOAD_PATH} {AGENT_PATH}
 sync {AGENT_PATH}
 {AGENT_PATH} install --security-updates

@@ -18,7 +18,6 @@ use forest_core::output::UpgradeOutput;
 use forest_core::rpc::Upgrade;
 use forest_core::streams::ServerOperation;
 use forest_host::atomic_file;
-use forest_shared_file::safe_open::open_configured;
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -37,7 +36,7 @@ use crate::host::agent_binary;
 use crate::host::state_file::{StateFileKind, format};
 use crate::servers::engine::binary::{BinaryInspector, check_executable};
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
-use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path};
+use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path, open_source};
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::version::BinaryVersionCache;
 use crate::servers::engine::{configured_engine, require_configured_engine};
@@ -498,7 +497,7 @@ async fn download_to(
 
     let to_open_fault = to_fault.clone();
     let result = spawn_blocking(move || {
-        let mut file = open_configured(&source).map_err(|err| to_open_fault(err.to_string()))?;
+        let mut file = open_source(&source).map_err(|err| to_open_fault(err.to_string()))?;
         copy(&mut file, &download, &target, limits)
     });
     // Give up on a hung share. The blocked thread exits with this process.

@@ -99,8 +99,13 @@ impl ArtifactCache {
         if area.has(artifact).await? {
             return Ok(());
         }
-        let bytes = fs::read(self.path(artifact)).ok().filter(|bytes| artifact.matches(bytes)).map(Arc::new);
-        area.put(artifact, &bytes.ok_or_else(|| self.missing_error(artifact))?, progress).await
+        area.put(artifact, &self.read(artifact)?, progress).await
+    }
+
+    /// Returns the contents of `artifact`, or fails with `binary_missing` if there is no intact copy.
+    pub(crate) fn read(&self, artifact: &ShareArtifactRef) -> Result<Arc<Vec<u8>>, CliError> {
+        let bytes = fs::read(self.path(artifact)).ok().filter(|bytes| artifact.matches(bytes));
+        bytes.map(Arc::new).ok_or_else(|| self.missing_error(artifact))
     }
 
     /// Returns the error for an artifact of which no copy is left.

@@ -157,8 +157,8 @@ impl Provider {
                 continue;
             }
 
-            let path = format!("{}/{}", hetzner::artifacts::SHARE_BIN_DIR, artifact.file);
-            match self.registry_client().open_file(&path).and_then(|file| cache.insert(artifact, file)) {
+            let stored = hetzner::artifacts::open_stored(self.registry_client(), artifact);
+            match stored.and_then(|file| cache.insert(artifact, file)) {
                 Ok(()) => cached.push(artifact.file.clone()),
                 Err(error) => crate::ui::warnings::print(&format!(
                     "failed to keep {} for a restore: {error}",

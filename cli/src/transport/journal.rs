@@ -15,8 +15,8 @@ use tokio::task::JoinSet;
 
 use crate::error::CliError;
 use crate::sanitize;
-use crate::transport::ssh::{CONNECTION_FAILED_STATUS, connection_lost_error};
 use crate::transport::logs::{LogLine, LogQuery};
+use crate::transport::ssh::{CONNECTION_FAILED_STATUS, connection_lost_error};
 
 /// Default number of log lines shown per node without `--since`.
 const DEFAULT_TAIL_LINES: &str = "1000";

@@ -8,6 +8,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use forest_basics::binary::Sha256;
 use forest_tests::cloud::cli_host::{
     OperatorMachineFixture, run_command, stripped_agent_binary, wait_for_output,
 };
@@ -178,7 +179,8 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
 
     let bin = cloud.share_dir().join("bin");
     let is_on_share = |agent: &[u8]| {
-        dir_entry_names(&bin).iter().any(|file| fs::read(bin.join(file)).is_ok_and(|bytes| bytes == agent))
+        let suffix = format!("-{}.gz", Sha256::digest(agent).hex_prefix(8));
+        dir_entry_names(&bin).iter().any(|file| file.ends_with(&suffix))
     };
     assert!(is_on_share(&fs::read(release.agent_path()).unwrap()));
 

@@ -12,14 +12,13 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_host::atomic_file::{FileIdentity, file_identity};
 use forest_host::share::io_worker::IoWorker;
-use forest_shared_file::safe_open::open_configured;
 
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::host::blocking::run_blocking;
 use crate::node::{ObservedNodeState, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::binary::BinaryInspector;
-use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path};
+use crate::servers::engine::download::{DownloadLimits, copy, fetch_http, file_path, open_source};
 
 /// Timeout for copying a file. It is long because the source may be on the share.
 const COPY_TIMEOUT: Duration = Duration::from_secs(240);
@@ -137,7 +136,7 @@ fn share_unavailable_remedy(share: &Path) -> String {
 }
 
 fn copy_file(source: &Path, download: &BinaryDownloadUrlAndDigest, target: &Path) -> Result<(), Fault> {
-    let mut file = open_configured(source).map_err(|err| {
+    let mut file = open_source(source).map_err(|err| {
         Fault::new(Reason::DownloadFailed, format!("failed to open {}: {err}", source.display()))
     })?;
     copy(&mut file, download, target, DownloadLimits::default())

@@ -1,9 +1,17 @@
 //! The directory on the share from which cloud nodes fetch binaries. Nodes are directed only to files
 //! whose digests an operator has signed.
+//!
+//! A binary is stored as `NAME.gz`, or as `NAME` for an agent of 0.1, which reads nothing else. The signed document and
+//! the nodes' configuration always have `NAME`, and later agents take either file.
 
+use std::io::{Read, Write as _};
 use std::sync::Arc;
 
-use async_trait::async_trait;
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use forest_basics::binary::COMPRESSED_SUFFIX;
+use forest_basics::reason::Reason;
 use forest_basics::size;
 use forest_core::registry::Registry;
 use forest_core::signed_document::RECORD_DIR;
@@ -15,40 +23,106 @@ use jiff::{SignedDuration, Timestamp};
 use super::context::HetznerProvider;
 use crate::error::CliError;
 use crate::record::artifacts::{self, ShareArtifactRef};
-use crate::transport::StagingArea;
+use crate::share::registry_client::RegistryClient;
 use crate::ui::progress::ProgressReporter;
 
 /// Mount point of the share on nodes.
 const MOUNTPOINT: &str = "/mnt/forest";
 /// Directory of binaries on the share.
 pub const SHARE_BIN_DIR: &str = "bin";
+/// Maximum size of a binary that is unpacked from the share, which is also the most that an agent installs.
+const MAX_UNPACKED_BYTES: u64 = 512 << 20;
+/// The level of gzip. The default takes twice as long, for a few percent of the size.
+const COMPRESSION: Compression = Compression::new(2);
 
-#[async_trait(?Send)]
-impl StagingArea for WebDavArtifactStore {
-    fn path_on_node(&self) -> String {
-        mounted_bin_dir()
+/// The form in which the share stores a binary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoredForm {
+    Plain,
+    Compressed,
+}
+
+impl StoredForm {
+    const ALL: [Self; 2] = [Self::Plain, Self::Compressed];
+
+    /// Returns the name under which the binary `file` is stored.
+    pub(super) fn name(self, file: &str) -> String {
+        match self {
+            Self::Plain => file.to_owned(),
+            Self::Compressed => format!("{file}{COMPRESSED_SUFFIX}"),
+        }
     }
 
-    async fn has(&self, artifact: &ShareArtifactRef) -> Result<bool, CliError> {
-        Ok(self.exists(&format!("{SHARE_BIN_DIR}/{}", artifact.file)).await?)
+    /// Returns the path of that file on the share.
+    pub(super) fn path(self, file: &str) -> String {
+        format!("{SHARE_BIN_DIR}/{}", self.name(file))
     }
 
-    async fn put(
-        &self,
-        artifact: &ShareArtifactRef,
-        bytes: &Arc<Vec<u8>>,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        let task = format!("uploading {}", artifact.file);
-        let length = bytes.len() as u64;
-        progress.set_transfer_progress(&task, 0, length);
-        self.upload(SHARE_BIN_DIR, &artifact.file, bytes, |sent| {
-            progress.set_transfer_progress(&task, sent, length);
-        })
-        .await?;
-        progress.finish(&task, &format!("{} uploaded to the share", size::format_bytes(length)));
-        Ok(())
+    /// Converts a `binary` to this form. The work starts at once, on another thread.
+    pub(super) fn encode(self, binary: Arc<Vec<u8>>) -> impl Future<Output = Result<Arc<Vec<u8>>, CliError>> {
+        let task = tokio::task::spawn_blocking(move || -> std::io::Result<_> {
+            if self == Self::Plain {
+                return Ok(binary);
+            }
+            let mut encoder = GzEncoder::new(Vec::new(), COMPRESSION);
+            encoder.write_all(&binary)?;
+            encoder.finish().map(Arc::new)
+        });
+        async move {
+            let result = task.await.map_err(|_| CliError::panicked())?;
+            result.map_err(|err| {
+                CliError::new(Reason::LocalState, format!("failed to compress a binary: {err}"))
+            })
+        }
     }
+}
+
+/// Returns the form in which `store` has `artifact`. Of two, it is the plain one, which every agent reads.
+pub(super) async fn find_stored(
+    store: &WebDavArtifactStore,
+    artifact: &ShareArtifactRef,
+) -> Result<Option<StoredForm>, CliError> {
+    for form in StoredForm::ALL {
+        if store.exists(&form.path(&artifact.file)).await? {
+            return Ok(Some(form));
+        }
+    }
+    Ok(None)
+}
+
+/// Stores `binary` as `artifact` in this `form`.
+pub(super) async fn upload(
+    store: &WebDavArtifactStore,
+    artifact: &ShareArtifactRef,
+    form: StoredForm,
+    binary: &Arc<Vec<u8>>,
+    progress: &mut ProgressReporter,
+) -> Result<(), CliError> {
+    let bytes = form.encode(Arc::clone(binary)).await?;
+    let task = format!("uploading {}", artifact.file);
+    let length = bytes.len() as u64;
+    progress.set_transfer_progress(&task, 0, length);
+    let show = |sent| progress.set_transfer_progress(&task, sent, length);
+    store.upload(SHARE_BIN_DIR, &form.name(&artifact.file), &bytes, show).await?;
+    progress.finish(&task, &describe_upload(length));
+    Ok(())
+}
+
+/// Returns the line that ends the progress of an upload of `length` bytes.
+pub(super) fn describe_upload(length: u64) -> String {
+    format!("{} uploaded to the share", size::format_bytes(length))
+}
+
+/// Opens the unverified contents of `artifact` on the `share`.
+pub(in crate::machines) fn open_stored(
+    share: &RegistryClient,
+    artifact: &ShareArtifactRef,
+) -> Result<Box<dyn Read>, CliError> {
+    if let Ok(file) = share.open_file(&StoredForm::Plain.path(&artifact.file)) {
+        return Ok(Box::new(file));
+    }
+    let file = share.open_file(&StoredForm::Compressed.path(&artifact.file))?;
+    Ok(Box::new(GzDecoder::new(file).take(MAX_UNPACKED_BYTES)))
 }
 
 impl HetznerProvider {
@@ -56,7 +130,9 @@ impl HetznerProvider {
     /// their directories. Failures are not fatal.
     pub(super) fn delete_from_share(&self, registry: &Registry, files: &[String]) {
         for file in artifacts::unused_artifacts(registry, files) {
-            self.remove_share_file(&format!("{SHARE_BIN_DIR}/{file}"));
+            for form in StoredForm::ALL {
+                self.remove_share_file(&form.path(&file));
+            }
         }
         let is_last_forest = artifacts::share_connection_count(registry) == 0;
         let names = self.registry_client.backend().list(SHARE_BIN_DIR).unwrap_or_default();

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use forest_basics::reason::Reason;
 use forest_hetzner::storage::StorageBoxClient;
@@ -36,7 +37,7 @@ pub struct HetznerProvider {
     /// The registry's WebDAV location.
     pub location: WebDavRegistryUrl,
     /// The artifact store for binaries on the share.
-    pub artifact_store: WebDavArtifactStore,
+    pub artifact_store: Arc<WebDavArtifactStore>,
     pub registry_client: RegistryClient,
     /// HTTP client for querying nodes.
     pub http: NodeProbeHttpClient,
@@ -78,7 +79,7 @@ impl HetznerProvider {
             engine: config.engine,
             api: open_cloud_client(Some(&config_path), env),
             share,
-            artifact_store: WebDavArtifactStore::new(location.clone(), credentials.clone())?,
+            artifact_store: Arc::new(WebDavArtifactStore::new(location.clone(), credentials.clone())?),
             registry_client: RegistryClient::open_configured(RegistryConfig::Storagebox(
                 location.clone(),
                 credentials,

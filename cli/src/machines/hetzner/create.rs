@@ -70,6 +70,8 @@ pub struct CloudServerCreation<'a> {
     pub network: Option<u64>,
     /// Reads from the registry whether the nodes being created are still members of the forest.
     pub check_membership: &'a dyn Fn() -> Result<NewNodesConcurrentRemovalStatus, CliError>,
+    /// Fails if the servers would wait for their binaries in vain, so that no further one is ordered.
+    pub require_binaries: &'a dyn Fn() -> Result<(), CliError>,
 }
 
 impl CloudServerCreation<'_> {
@@ -146,6 +148,7 @@ impl CloudServerCreation<'_> {
                 progress.set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
             }
             let user_data = self.build_user_data(&steps).await?;
+            (self.require_binaries)()?;
             let current = inventory.firewalls.first().map(|firewall| firewall.rules.as_slice());
             let rules = self.desired.firewall.updated_rules(&inventory.servers, current.unwrap_or_default());
             self.run_round(&steps, &user_data, &rules, &mut failed_attempts, remaining).await?;

@@ -35,6 +35,7 @@ mod node_accounts;
 mod node_keys;
 pub mod offers;
 mod order;
+mod order_upload;
 mod pending_passwords;
 pub mod preflight;
 mod preview;

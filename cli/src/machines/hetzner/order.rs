@@ -15,6 +15,7 @@ use super::firewall::CloudFirewallPolicy;
 use super::host_key::GeneratedSshHostKey;
 use super::hosts::probe_target;
 use super::node_accounts::CloudInitDataBuilder;
+use super::order_upload::UploadPlan;
 use super::preflight::HetznerPreflightResult;
 use super::record::NewNodesConcurrentRemovalStatus;
 use super::user_data::CloudInitDataInputs;
@@ -22,6 +23,7 @@ use crate::binaries::cache::ArtifactCache;
 use crate::error::CliError;
 use crate::machines::{MachineOrder, MachineQuote, NodeAwaitingReadiness, generate_node_key};
 use crate::record::ForestRecord;
+use crate::ui::format_node_list;
 use crate::ui::progress::ProgressReporter;
 
 /// Timeout for creating servers. `--timeout` applies only to the phases after that.
@@ -60,9 +62,8 @@ impl MachineOrder for HetznerOrder<'_> {
         let binaries = &preflight.files.binaries;
         let cache = ArtifactCache::of(record, &provider.env)?;
         preflight.files.store(&cache)?;
-        for artifact in record.artifacts() {
-            cache.stage(artifact, &provider.artifact_store, progress).await?;
-        }
+        let upload_plan = UploadPlan::make(provider, &preflight.files, &cache).await?;
+        let uploads = upload_plan.start(provider, &cache)?;
 
         let share = &provider.registry_client;
         let document = share.read_signed(&record.id)?;
@@ -70,6 +71,7 @@ impl MachineOrder for HetznerOrder<'_> {
             forest: &record.id,
             operator: document.pins().to_section(),
             binaries,
+            agent_form: upload_plan.agent_form,
             launch_options: &record.launch_options,
         };
 
@@ -103,6 +105,7 @@ impl MachineOrder for HetznerOrder<'_> {
             )
             .await?;
 
+        let read_membership = || NewNodesConcurrentRemovalStatus::read(share, record, nodes);
         let creation = CloudServerCreation {
             api: provider.api()?,
             desired: &DesiredCloudResources {
@@ -116,9 +119,12 @@ impl MachineOrder for HetznerOrder<'_> {
             user_data_source: &user_data,
             ipv4: preflight.servers.ipv4,
             network: preflight.servers.network,
-            check_membership: &|| NewNodesConcurrentRemovalStatus::read(share, record, nodes),
+            check_membership: &read_membership,
+            require_binaries: &|| uploads.require_no_failure(),
         };
         let result = creation.run(SERVER_CREATE_TIMEOUT, progress).await;
+        // Even after a failed creation, a finished upload shortens the next attempt and leaves no partial file.
+        let uploaded = uploads.finish(progress).await;
 
         // The cleanup also follows a failed creation, so the error is returned only after it.
         let is_torn_down = result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown);
@@ -128,7 +134,9 @@ impl MachineOrder for HetznerOrder<'_> {
                 .clean_up_unused_accounts(accounts, &forest_labels, &previous_accounts, wanted_nodes)
                 .await;
         }
-        if is_torn_down {
+        // An upload may have outlasted a teardown.
+        let is_removed = || read_membership() == Ok(NewNodesConcurrentRemovalStatus::ForestRemoved);
+        if is_torn_down || !uploads.is_empty() && is_removed() {
             let files: Vec<String> = record.artifacts().map(|artifact| artifact.file.clone()).collect();
             share.update(|registry| {
                 provider.delete_from_share(registry, &files);
@@ -136,7 +144,11 @@ impl MachineOrder for HetznerOrder<'_> {
             })?;
         }
 
-        let servers = result?;
+        let servers = match (result, uploaded) {
+            (Err(error), _) if is_torn_down => return Err(error),
+            (_, Err(error)) => return Err(provider.name_waiting_servers(record, nodes, error).await),
+            (result, Ok(())) => result?,
+        };
         provider.admit_late_servers(record, &servers, &keys).await?;
         provider.start_agents(record, nodes).await?;
         Ok(servers
@@ -144,5 +156,26 @@ impl MachineOrder for HetznerOrder<'_> {
             .filter_map(probe_target)
             .map(|target| NodeAwaitingReadiness { target, agent: None })
             .collect())
+    }
+}
+
+impl HetznerProvider {
+    /// Adds to the `error` of an upload which of `nodes` have a server that costs money meanwhile.
+    async fn name_waiting_servers(
+        &self,
+        record: &ForestRecord,
+        nodes: &[NodeId],
+        error: CliError,
+    ) -> CliError {
+        let Ok(servers) = self.list_servers(record).await else {
+            return error
+                .with_note("servers may have been created, which wait for the binaries and are billed");
+        };
+        let has_server = |node: &&NodeId| servers.iter().any(|server| server.name == node.as_str());
+        let waiting: Vec<&NodeId> = nodes.iter().filter(has_server).collect();
+        if waiting.is_empty() {
+            return error.with_note("no new server was ordered");
+        }
+        error.with_note(format!("billed while waiting for the binaries: {}", format_node_list(&waiting)))
     }
 }

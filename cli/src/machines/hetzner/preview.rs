@@ -6,8 +6,10 @@ use forest_hetzner::types::PriceAmount;
 use super::artifacts::SHARE_BIN_DIR;
 use super::context::HetznerProvider;
 use super::offers::HetznerServerOffer;
+use super::order_upload::UploadPlan;
 use super::preflight::HetznerPreflightResult;
 use super::user_data::{CloudInitDataInputs, MASK};
+use crate::binaries::cache::ArtifactCache;
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::machines::plant_preview::{
@@ -16,7 +18,7 @@ use crate::machines::plant_preview::{
 use crate::record::ForestRecord;
 
 /// Returns the dry-run preview of the servers for `nodes`, or `None` if there are none.
-pub(super) fn render(
+pub(super) async fn render(
     provider: &HetznerProvider,
     record: &ForestRecord,
     nodes: &[NodeId],
@@ -26,10 +28,12 @@ pub(super) fn render(
 
     let binaries = &preflight.files.binaries;
     let launch_options = &record.launch_options;
+    let cache = ArtifactCache::of(record, &provider.env)?;
     let inputs = CloudInitDataInputs {
         forest: &record.id,
         operator: placeholder_operator_section(),
         binaries,
+        agent_form: UploadPlan::make(provider, &preflight.files, &cache).await?.agent_form,
         launch_options,
     };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));

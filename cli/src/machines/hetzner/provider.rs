@@ -1,5 +1,6 @@
 //! The machines of cloud forests. `order` creates them, and `repair` compares them with the members.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -12,9 +13,10 @@ use forest_core::spec::{HetznerSpec, MachineProviderKind};
 use forest_hetzner::types::{CloudServer, CloudServerStatus};
 use tokio::process::Command;
 
+use super::artifacts::{StoredForm, find_stored, mounted_bin_dir, upload};
 use super::context::HetznerProvider;
 use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers, destroy_forest};
-use super::hosts::node_hosts;
+use super::hosts::{node_hosts, probe_target};
 use super::inventory::CloudInventory;
 use super::order::HetznerOrder;
 use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
@@ -209,7 +211,7 @@ impl Machines for HetznerProvider {
             location: preflight.servers.offers[0].location.clone(),
             local_engine: preflight.local_engine.clone(),
             installs: Vec::new(),
-            cloud: preview::render(self, record, &new_nodes, &preflight)?,
+            cloud: preview::render(self, record, &new_nodes, &preflight).await?,
             notes: preflight.notes.clone(),
             routine_notes: Vec::new(),
         };
@@ -223,7 +225,7 @@ impl Machines for HetznerProvider {
     ) -> Result<Box<dyn Transport + 'a>, CliError> {
         let server = self.require_server(record, node)?;
         let ssh = self.ssh_client(record, &server)?;
-        Ok(Box::new(CloudTransport { ssh, provider: self, forest: record.id.clone() }))
+        Ok(Box::new(CloudTransport { ssh, provider: self, forest: record.id.clone(), server }))
     }
 
     async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
@@ -340,7 +342,7 @@ impl Machines for HetznerProvider {
     }
 
     async fn find_artifact(&self, _: &ForestRecord, artifact: &ShareArtifactRef) -> Result<bool, CliError> {
-        self.artifact_store.has(artifact).await
+        Ok(find_stored(&self.artifact_store, artifact).await?.is_some())
     }
 
     fn delete_unused_artifacts(&self, registry: &Registry, files: &[String]) {
@@ -353,6 +355,7 @@ struct CloudTransport<'a> {
     ssh: CloudSshClient,
     provider: &'a HetznerProvider,
     forest: ForestId,
+    server: CloudServer,
 }
 
 #[async_trait(?Send)]
@@ -386,7 +389,42 @@ impl Transport for CloudTransport<'_> {
     }
 
     fn staging_area(&self) -> &dyn StagingArea {
-        &self.provider.artifact_store
+        self
+    }
+}
+
+impl CloudTransport<'_> {
+    /// Returns the smallest form of a binary that the node's running agent is known to read.
+    async fn readable_form(&self) -> StoredForm {
+        let Some(target) = probe_target(&self.server) else { return StoredForm::Plain };
+        match self.provider.http.health(&target).await.ok().and_then(|health| health.report.release_id) {
+            Some(release) if !release.starts_with("0.1.") => StoredForm::Compressed,
+            _ => StoredForm::Plain,
+        }
+    }
+}
+
+#[async_trait(?Send)]
+impl StagingArea for CloudTransport<'_> {
+    fn path_on_node(&self) -> String {
+        mounted_bin_dir()
+    }
+
+    async fn has(&self, artifact: &ShareArtifactRef) -> Result<bool, CliError> {
+        Ok(match find_stored(&self.provider.artifact_store, artifact).await? {
+            Some(StoredForm::Plain) => true,
+            Some(form) => form == self.readable_form().await,
+            None => false,
+        })
+    }
+
+    async fn put(
+        &self,
+        artifact: &ShareArtifactRef,
+        bytes: &Arc<Vec<u8>>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        upload(&self.provider.artifact_store, artifact, self.readable_form().await, bytes, progress).await
     }
 }
 

@@ -107,7 +107,11 @@ impl CloudSshClient {
 
 impl HetznerProvider {
     /// Returns the client for `server`, which is the same one until a rebuild changes the server's host key.
-    pub(super) fn ssh_client(&self, record: &ForestRecord, server: &CloudServer) -> Result<CloudSshClient, CliError> {
+    pub(super) fn ssh_client(
+        &self,
+        record: &ForestRecord,
+        server: &CloudServer,
+    ) -> Result<CloudSshClient, CliError> {
         let installation = (server.id, published_host_keys(&server.labels));
         if let Some(client) = self.ssh_clients.borrow().get(&installation) {
             return Ok(client.clone());
@@ -121,7 +125,11 @@ impl HetznerProvider {
     ///
     /// # Errors
     /// Fails with `ssh_failed` and what the server printed.
-    pub(super) async fn connect(&self, forest: &ForestId, ssh: &CloudSshClient) -> Result<Arc<SshConnection>, CliError> {
+    pub(super) async fn connect(
+        &self,
+        forest: &ForestId,
+        ssh: &CloudSshClient,
+    ) -> Result<Arc<SshConnection>, CliError> {
         let login = ssh.client.connect(&ssh.host.ip().to_string()).await;
         // The client advises to try a plain ssh, which knows neither the account nor the host key.
         login.map_err(|error| self.advise_on_login(forest, CliError { next: None, ..error }))

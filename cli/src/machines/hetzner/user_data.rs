@@ -10,7 +10,7 @@ use forest_cloud_init::{
 use forest_core::node_files::agent_yaml::OperatorSection;
 use forest_webdav::WebDavRegistryUrl;
 
-use super::artifacts::{SHARE_BIN_DIR, mounted_bin_dir};
+use super::artifacts::{StoredForm, mounted_bin_dir};
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
@@ -27,6 +27,8 @@ pub struct CloudInitDataInputs<'a> {
     pub operator: OperatorSection,
     /// Binaries that the nodes run.
     pub binaries: &'a NodeBinaries,
+    /// The form in which the share has the agent.
+    pub(super) agent_form: StoredForm,
     /// Launch options of the engines.
     pub launch_options: &'a StoredEngineLaunchOptions,
 }
@@ -50,7 +52,7 @@ impl CloudInitDataInputs<'_> {
         let sha256 = binaries.agent.sha256.parse().map_err(|err: ParseSha256Error| {
             user_data_error(&format!("invalid SHA-256 digest for {file}: {err}"))
         })?;
-        let url = location.url(&format!("{SHARE_BIN_DIR}/{file}"));
+        let url = location.url(&self.agent_form.path(file));
         let agent = BinaryDownloadUrlAndDigest { url, sha256 };
 
         let download_from_share = |binary: &ShareArtifactRef| binary.to_download(&mounted_bin_dir());

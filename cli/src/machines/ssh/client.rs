@@ -193,7 +193,10 @@ impl SshClient {
     ///
     /// # Errors
     /// Fails with `ssh_failed` and what the host printed.
-    pub(in crate::machines) async fn connect(&self, destination: &str) -> Result<Arc<SshConnection>, CliError> {
+    pub(in crate::machines) async fn connect(
+        &self,
+        destination: &str,
+    ) -> Result<Arc<SshConnection>, CliError> {
         self.connect_at(destination, None).await
     }
 
@@ -255,7 +258,8 @@ impl SshClient {
 
         // Another caller may have started a login while this one was reading the settings.
         let login = self.with_cache(|cache| {
-            let login = cache.usable_login(&key, self.login_retry_delay).unwrap_or_else(|| login.boxed().shared());
+            let login =
+                cache.usable_login(&key, self.login_retry_delay).unwrap_or_else(|| login.boxed().shared());
             cache.logins.insert(key, login.clone());
             login
         });

@@ -157,6 +157,7 @@ async fn create_servers(
         user_data_source: &KeylessUserData,
         ipv4: false,
         network: None,
+        require_binaries: &|| Ok(()),
         check_membership: &|| NewNodesConcurrentRemovalStatus::read(share, plan, &desired.nodes),
     };
     creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await.map(drop)

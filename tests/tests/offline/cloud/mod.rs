@@ -100,6 +100,7 @@ async fn create_servers(
         user_data_source: &KeylessUserData,
         ipv4: false,
         network: None,
+        require_binaries: &|| Ok(()),
         check_membership,
     };
     let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;

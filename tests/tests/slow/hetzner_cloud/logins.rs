@@ -22,7 +22,8 @@ fn install_real_ssh(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
     write_script(&cli.path("bin/ssh"), SSH_THROUGH_PROXY);
 
     let servers = cloud.api.project().resources("servers");
-    let requests: Vec<Value> = cloud.api.project().request_log.iter().map(|request| request.body.clone()).collect();
+    let requests: Vec<Value> =
+        cloud.api.project().request_log.iter().map(|request| request.body.clone()).collect();
     cloud.for_each_machine(|machine| {
         let name = machine.name.as_str();
         let order = requests.iter().rfind(|body| body["name"] == name && body["user_data"].is_string());
@@ -56,7 +57,7 @@ fn command_logs_in_to_each_cloud_server_once() {
     run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
     install_real_ssh(&cloud, &cli);
 
-    cli.run(&["node", "restart", "grove", "--all", "--yes"]).assert_exit_code(0);
+    cli.run(&["node", "restart", "grove", "--yes"]).assert_exit_code(0);
 
     let logins = fs::read_to_string(cli.path("logins")).unwrap();
     let mut logins: Vec<&str> = logins.lines().collect();

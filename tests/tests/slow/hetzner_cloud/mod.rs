@@ -14,3 +14,4 @@ mod server_settings;
 mod setup;
 mod shrink;
 mod upgrade;
+mod uploads;

@@ -42,8 +42,8 @@ fn runs_the_newest(engine: &Value) -> bool {
 #[track_caller]
 fn assert_share_has_only_current_binaries(cloud: &SimulatedCloud) {
     let binaries = signed::read_binaries(&cloud.share_dir(), "grove");
-    let mut recorded: Vec<&str> =
-        ["agent", "engine"].iter().map(|name| binaries[name]["file"].as_str().unwrap()).collect();
+    let mut recorded =
+        ["agent", "engine"].map(|name| format!("{}.gz", binaries[name]["file"].as_str().unwrap()));
     recorded.sort_unstable();
     let files = std::fs::read_dir(cloud.storage.root().join("morpheus/bin")).unwrap();
     let mut files: Vec<String> = files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect();

@@ -111,7 +111,7 @@ fn lost_copy_is_downloaded_again_only_if_the_url_still_has_the_pinned_file() {
     fs::remove_dir_all(cli.path(".local/state/morpheus/artifacts")).unwrap();
     run(&cli, &grow).assert_exit_code(0);
 
-    let copy = format!("bin/forest-x86_64-{}", Sha256::digest(&first).hex_prefix(8));
+    let copy = format!("bin/forest-x86_64-{}.gz", Sha256::digest(&first).hex_prefix(8));
     fs::remove_file(cloud.share_dir().join(copy)).unwrap();
     assert_eq!(run(&cli, &grow).json()["error"]["reason"], "download_sha256");
 

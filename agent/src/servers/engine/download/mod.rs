@@ -1,18 +1,20 @@
 //! Downloads a binary. It is hashed while it streams to a temporary file, and is moved into place only if its SHA-256
 //! matches the configured one. A failure leaves no partial file and keeps the existing binary.
 
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::anyhow;
 use bytes::Bytes;
-use forest_basics::binary::{Sha256Hasher, redact_url};
+use flate2::read::GzDecoder;
+use forest_basics::binary::{COMPRESSED_SUFFIX, READS_COMPRESSED_MARKER, Sha256Hasher, redact_url};
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_basics::reason::Reason;
 use forest_host::atomic_file::{self, AtomicFile, FileError};
+use forest_shared_file::safe_open::open_configured;
 use reqwest::{Client, Response, StatusCode, redirect};
 use tokio::sync::mpsc;
 use url::Url;
@@ -83,6 +85,23 @@ pub async fn fetch_http(
     writer.await.map_err(|err| {
         download_fault(&download.url, format!("the task that saves the download failed: {err}"))
     })?
+}
+
+/// Opens the binary at `path`, or else the compressed copy next to it, which is how morpheus uploads it to the share.
+pub fn open_source(path: &Path) -> io::Result<Box<dyn Read>> {
+    match open_configured(path) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => {}
+        result => return Ok(Box::new(result?)),
+    }
+
+    let mut compressed = path.as_os_str().to_owned();
+    compressed.push(COMPRESSED_SUFFIX);
+    match open_configured(Path::new(&compressed)) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => {
+            Err(io::Error::new(err.kind(), READS_COMPRESSED_MARKER))
+        }
+        result => Ok(Box::new(GzDecoder::new(result?))),
+    }
 }
 
 /// Copies `source`, opened from the file URL of `download`, to `target` with mode 0755, and verifies its digest. This

@@ -68,6 +68,34 @@ fn binary_download_creates_missing_parent_directories_of_the_target() {
     assert_eq!(fs::read(target).unwrap(), b"program");
 }
 
+#[test]
+fn compressed_copy_stands_in_for_a_missing_source_and_is_verified_like_it() {
+    let share = tempfile::tempdir().unwrap();
+    let source = share.path().join("engine");
+    let url = Url::from_file_path(&source).unwrap();
+    let download = BinaryDownloadUrlAndDigest { url, sha256: Sha256::digest("program") };
+    let target_dir = TempDownloadDir::with_existing_binary();
+    let install_from = |compressed: &[u8]| {
+        fs::write(share.path().join("engine.gz"), compressed).unwrap();
+        let limits = DownloadLimits { max_bytes: 100, ..DownloadLimits::default() };
+        copy(&mut open_source(&source).unwrap(), &download, &target_dir.target(), limits)
+    };
+    let compress = |content: &[u8]| {
+        let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(content).unwrap();
+        encoder.finish().unwrap()
+    };
+
+    assert_eq!(open_source(&source).err().unwrap().kind(), io::ErrorKind::NotFound);
+    assert_eq!(install_from(&compress(b"another")).unwrap_err().reason, Reason::DownloadSha256);
+    assert_eq!(install_from(&compress(b"program")[..15]).unwrap_err().reason, Reason::DownloadFailed);
+    assert!(install_from(&compress(&[0; 200])).unwrap_err().message.contains("larger than"));
+    target_dir.assert_untouched();
+
+    install_from(&compress(b"program")).unwrap();
+    assert_eq!(fs::read(target_dir.target()).unwrap(), b"program");
+}
+
 #[tokio::test]
 async fn valid_download_is_installed_as_an_executable() {
     let target_dir = TempDownloadDir::with_existing_binary();

@@ -180,7 +180,9 @@ fn check_machines(fixture: &VmNetworkAndBinariesFixture, guests: &mut [GuestVm])
         let result: Value = serde_json::from_str(&guest.sh("cat /run/cloud-init/result.json")?)?;
         ensure!(result["v1"]["errors"].as_array().is_some_and(Vec::is_empty), "cloud-init: {result}");
         let sum = guest.sh("sha256sum /usr/local/bin/forest-agent")?;
-        let prefix = artifacts.iter().find_map(|name| name.strip_prefix("forest-agent-x86_64-"));
+        let prefix = artifacts
+            .iter()
+            .find_map(|name| name.trim_end_matches(".gz").strip_prefix("forest-agent-x86_64-"));
         ensure!(
             prefix.is_some_and(|prefix| sum.starts_with(prefix)),
             "the installed agent ({sum}) matches no artifact in bin/: {artifacts:?}"

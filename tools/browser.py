@@ -8,8 +8,8 @@ usage: browser.py URL NODE_IP PICTURES LARGE_PAGE KILL
   LARGE_PAGE  a saved page of a forest with thirty nodes
   KILL        a shell command that kills the second node
 
-It exits with 1 if axe-core finds an accessibility violation, if anything is cut off, or if the page is too large or
-does not update itself."""
+It exits with 1 if axe-core finds an accessibility violation, if anything is cut off or squeezed, if the browser's console
+has an error, or if the page is too large, does not update itself or hides that it is out of date."""
 
 import base64
 import json
@@ -39,6 +39,11 @@ FIND_CUT_OFF_ELEMENTS = """
         return box.width > 0 && (box.left < limit.left - 1 || box.right > limit.right + 1);
     }).map(element => element.outerHTML.slice(0, 100))"""
 
+# Returns the replicas and badges that are broken over several lines, because another column has taken their room.
+FIND_SQUEEZED_ELEMENTS = """
+    return [...document.querySelectorAll('.replicas li.pass, td .badge')]
+        .filter(element => element.offsetHeight > 32).map(element => element.innerText)"""
+
 
 class Browser:
     """A W3C WebDriver session with headless Chromium."""
@@ -50,9 +55,11 @@ class Browser:
         self.session = None
         self.driver = subprocess.Popen(["chromedriver", f"--port={self.root.rsplit(':', 1)[1]}"], stdout=subprocess.DEVNULL)
         args = ["--headless=new", "--disable-gpu", "--hide-scrollbars", "--disable-background-networking", "--disable-sync"]
+        args += ["--disable-quic", "--no-first-run", "--disable-component-update"]
         if os.geteuid() == 0:
             args.append("--no-sandbox")
         capabilities = {"alwaysMatch": {"goog:chromeOptions": {"args": args}, "timeouts": {"script": BROWSER_TIMEOUT_S * 1000}}}
+        capabilities["alwaysMatch"]["goog:loggingPrefs"] = {"browser": "WARNING"}
         wait_until("chromedriver to start", lambda: self.call("GET", "/status")["ready"])
         self.session = f"/session/{self.call('POST', '/session', {'capabilities': capabilities})['sessionId']}"
 
@@ -93,6 +100,14 @@ class Browser:
         except SystemExit:
             print(f"The page shows:\n{self.script('return document.body.innerText')}", file=sys.stderr)
             raise
+
+    def console_errors(self):
+        """Returns the errors and warnings that the browser has logged since the last call."""
+        return [entry["message"] for entry in self.post("/se/log", type="browser")]
+
+    def set_offline(self, is_offline):
+        conditions = {"offline": is_offline, "latency": 0, "throughput": -1}
+        self.post("/chromium/network_conditions", network_conditions=conditions)
 
     def accessibility_violations(self):
         script = AXE + "\nconst done = arguments[0]; axe.run().then(result => done(result.violations), err => done([String(err)]));"
@@ -143,9 +158,40 @@ def inspect(browser, state):
         browser.emulate(size, scheme)
         faults = browser.accessibility_violations()
         faults += [f"cut off: {element}" for element in browser.script(FIND_CUT_OFF_ELEMENTS)]
+        faults += [f"squeezed: {element}" for element in browser.script(FIND_SQUEEZED_ELEMENTS)]
         failures += [f"{state}, {size[0]} px, {scheme}: {fault}" for fault in faults]
     browser.script("document.querySelector('.node[open]').open = false")
+    return failures + [f"{state}, console: {error}" for error in browser.console_errors()]
+
+
+def inspect_crowded(browser, ip):
+    """Returns the faults of the page with long names and more clients than it shows at first, and removes both again."""
+    stream, consumer = "CUSTOMER_NOTIFICATION_DELIVERIES_EU", "notification_delivery_worker_europe_west1"
+    create_stream(ip, stream, "notifications")
+    clients = [Client(ip, f"listener-{number}") for number in range(58)]
+    request = {"stream_name": stream, "config": {"durable_name": consumer, "ack_policy": "explicit"}}
+    clients[0].publish(f"$JS.API.CONSUMER.DURABLE.CREATE.{stream}.{consumer}", json.dumps(request).encode())
+    clients[0].read_reply()
+    clients[0].publish("notifications", b"hello")
+    browser.wait_for_text(consumer, "58 connections", "8 more")
+    browser.script("document.querySelector('#more-clients').open = true")
+    browser.wait_for_text("listener-57")
+    failures = inspect(browser, "crowded")
+
+    clients[1].publish(f"$JS.API.STREAM.DELETE.{stream}", b"")
+    clients[1].read_reply()
+    for client in clients:
+        client.server.close()
     return failures
+
+
+def check_age_is_shown_while_offline(browser):
+    browser.set_offline(True)
+    browser.wait_for_text("is not responding", "This page shows the state of", " s ago.")
+    browser.set_offline(False)
+    wait_until("the page to be current", lambda: not browser.script("return document.body.className"))
+    # The failed requests are no faults.
+    browser.console_errors()
 
 
 def take_screenshots(browser, pictures, state, scheme):
@@ -155,8 +201,9 @@ def take_screenshots(browser, pictures, state, scheme):
 
 
 def check_pages(browser, url, node_ip, pictures, large_page, kill_command):
-    failures = []
     browser.post("/url", url=url)
+    failures = inspect_crowded(browser, node_ip)
+    check_age_is_shown_while_offline(browser)
     # The page is not reloaded until the node is dead, so it must update itself.
     clients = start_applications(node_ip)
     subprocess.run(["morpheus", "backup", "create", "grove"], check=True)

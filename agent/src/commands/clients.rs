@@ -26,7 +26,10 @@ use crate::share;
 /// Every server responds on this subject with the connections of the requester's own account. It needs no system user
 /// (see `registerSystemImports` in nats-server's events.go).
 const ACCOUNT_CONNZ_SUBJECT: &str = "$SYS.REQ.ACCOUNT.PING.CONNZ";
-const MAX_CONNECTIONS_PER_SERVER: usize = 100;
+/// Number of connections in one response, which stays well below the default `max_payload`.
+const PAGE_SIZE: usize = 500;
+/// Maximum number of connections that are listed for each server and account.
+const MAX_CONNECTIONS_PER_SERVER: usize = 10_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after which a silent server's clients are left out.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -83,14 +86,45 @@ async fn query_accounts(settings: &AgentSettings) -> anyhow::Result<Vec<AccountC
     let routes = MonitoringClient::new(CONNECT_TIMEOUT)?.routez(settings.listen.monitor).await?.routes;
     let mut servers: BTreeSet<String> = routes.into_iter().map(|route| route.remote_name).collect();
     servers.insert(nats.client().server_info().server_name);
-    let queries =
-        nats.accounts().map(async |account| query_servers(&nats.in_account(account).await?, &servers).await);
+    let queries = nats
+        .accounts()
+        .map(async |account| query_all_pages(&nats.in_account(account).await?, &servers).await);
     Ok(try_join_all(queries).await?.into_iter().flatten().collect())
 }
 
+/// Returns one response for each of `servers` that responds, with the connections of all its pages.
+async fn query_all_pages(
+    nats: &NatsClient,
+    servers: &BTreeSet<String>,
+) -> anyhow::Result<Vec<AccountConnzResponse>> {
+    let mut responses = query_servers(nats, servers, 0).await?;
+    anyhow::ensure!(!responses.is_empty(), "no server responded to {ACCOUNT_CONNZ_SUBJECT}");
+
+    for offset in (PAGE_SIZE..MAX_CONNECTIONS_PER_SERVER).step_by(PAGE_SIZE) {
+        let unfinished = responses.iter().filter(|response| response.data.total > offset);
+        let unfinished = unfinished.map(|response| response.server.name.clone()).collect();
+        let pages = query_servers(nats, &unfinished, offset).await?;
+        if pages.is_empty() {
+            break;
+        }
+        for page in pages {
+            if let Some(first) = responses.iter_mut().find(|first| first.server.name == page.server.name) {
+                first
+                    .data
+                    .connections
+                    .get_or_insert_default()
+                    .extend(page.data.connections.into_iter().flatten());
+            }
+        }
+    }
+    Ok(responses)
+}
+
+/// Asks `servers` for their connections from `offset` on. The default order, by age, does not change with the traffic.
 async fn query_servers(
     nats: &NatsClient,
     servers: &BTreeSet<String>,
+    offset: usize,
 ) -> anyhow::Result<Vec<AccountConnzResponse>> {
     let inbox = nats.client().new_inbox();
     let mut replies = nats.client().subscribe(inbox.clone()).await?;
@@ -100,7 +134,7 @@ async fn query_servers(
     for server in servers {
         let request = json!({
             "server_name": server, "exact_match": true,
-            "auth": true, "sort": "msgs_from", "limit": MAX_CONNECTIONS_PER_SERVER,
+            "auth": true, "offset": offset, "limit": PAGE_SIZE,
         });
         nats.client()
             .publish_with_reply(ACCOUNT_CONNZ_SUBJECT, inbox.clone(), request.to_string().into())
@@ -118,8 +152,6 @@ async fn query_servers(
             responses.push(response);
         }
     }
-
-    anyhow::ensure!(!responses.is_empty(), "no server responded to {ACCOUNT_CONNZ_SUBJECT}");
     Ok(responses)
 }
 

@@ -194,7 +194,8 @@ fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
             &common.config,
             environment.is_under_sudo,
             is_root,
-        );
+        )
+        .with_client_address(settings.listen.client);
         let registry = RegistryCache::new(&settings).registry();
         output::set_suggestion_context(context.with_registry(registry.as_deref()));
     }

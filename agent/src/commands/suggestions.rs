@@ -1,9 +1,11 @@
 //! Adapts the commands that messages suggest to the way in which forest-agent was run, so that they work when they are
 //! pasted.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use forest_basics::build::link_docs;
+use forest_core::diagnosis::ForestReach;
 use forest_core::diagnosis::suggested_command::{
     adapt_commands, equivalent_for_unmanaged_forest, fill_placeholder, with_config_option,
 };
@@ -20,6 +22,8 @@ pub(super) struct AgentSuggestionContext {
     needs_sudo: bool,
     /// Whether the forest is known to have been set up without morpheus.
     is_unmanaged: bool,
+    /// The address at which this node's server accepts local clients.
+    client_address: Option<SocketAddr>,
 }
 
 impl AgentSuggestionContext {
@@ -30,7 +34,13 @@ impl AgentSuggestionContext {
             config: if is_system_node { None } else { Some(config.display().to_string()) },
             needs_sudo: if is_root { is_under_sudo } else { is_system_node },
             is_unmanaged: false,
+            client_address: None,
         }
+    }
+
+    /// Ties `nats` commands to this node's server at `address`, whichever context is selected.
+    pub(super) fn with_client_address(self, address: SocketAddr) -> Self {
+        Self { client_address: Some(address), ..self }
     }
 
     /// Learns from the cached `registry` whether morpheus planted the forest. Only morpheus records a list of members.
@@ -48,7 +58,8 @@ impl AgentSuggestionContext {
                 return equivalent_for_unmanaged_forest(command.line, &self.forest);
             }
             if !command.line.starts_with("forest-agent ") {
-                return None;
+                return ForestReach::Local(self.client_address)
+                    .adapt_nats_command(command.line, &self.forest);
             }
             let line = format!("{}{}", if self.needs_sudo { "sudo " } else { "" }, command.line);
             Some(match &self.config {
@@ -76,6 +87,14 @@ mod tests {
         };
         assert_eq!(adapt(r#"{"forests": {"grove": {"members": ["n2"]}}}"#), message);
         assert_eq!(adapt(r#"{"forests": {"grove": {}}}"#), "run `sudo forest-agent leave` on n2");
+    }
+
+    #[test]
+    fn nats_command_reaches_this_node_whichever_context_is_selected() {
+        let context = AgentSuggestionContext::new("grove", DEFAULT_CONFIG_PATH.as_ref(), true, true);
+        let adapted =
+            context.with_client_address(([127, 1, 1, 1], 4222).into()).adapt("run `nats stream purge A`");
+        assert_eq!(adapted, "run `nats stream purge A --no-context --server 127.1.1.1:4222`");
     }
 
     #[test]

@@ -18,8 +18,8 @@ use forest_basics::fault::Fault;
 use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::diagnosis::node_hosts::NodeHosts;
-use forest_core::diagnosis::suggested_command::fill_placeholder;
-use forest_core::diagnosis::{ForestState, diagnose};
+use forest_core::diagnosis::suggested_command::{adapt_commands, fill_placeholder};
+use forest_core::diagnosis::{ForestReach, ForestState, diagnose};
 use forest_core::health::CONTENT_TYPE;
 use forest_core::output::{
     AgentEventLogEntry, AgentEventsResponse, AgentIdentity, ErrorOutput, ForestHealthResponse,
@@ -227,8 +227,12 @@ async fn get_page(State(state): State<HealthHandlerState>, caller: HttpCaller) -
         health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
 
     let forest = node_status.agent.forest.as_str();
-    let adapt = |message: &str, _: Option<&str>| fill_placeholder(message, "FOREST", forest);
     let mut forest_state = state_of(&node_status, &redacted);
+    let reach = ForestReach::of(&forest_state);
+    let adapt = |message: &str, _: Option<&str>| {
+        let message = fill_placeholder(message, "FOREST", forest);
+        adapt_commands(&message, |command| reach.adapt_nats_command(command.line, forest))
+    };
     // The name of a host reveals its address.
     if trust == HttpCallerTrustLevel::Untrusted {
         forest_state.hosts = NodeHosts::default();

@@ -12,12 +12,13 @@ use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::storage_box::login_retry_delay;
 use forest_basics::wait::Poller;
-use forest_core::backup::{BackupAuthor, BackupSummary, DataListings};
+use forest_core::backup::{BackupAuthor, BackupManifest, BackupSummary, DataListings};
 use forest_core::backup_location::BackupId;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput};
 use forest_core::rpc::ListClients;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::MachineProviderKind;
+use forest_core::status_page::ForestHalt;
 use forest_core::streams::StreamInventory;
 use jiff::Timestamp;
 use tokio::sync::watch;
@@ -41,9 +42,11 @@ const REMOTE_SHARE_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for which a request waits for a new probe. After that, it gets the previous one, and the page shows its age.
 const FRESH_PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time without a probe after which the page data is outdated, because nobody has been viewing the page.
-const PAGE_DATA_TTL: Duration = Duration::from_secs(15);
+pub(super) const PAGE_DATA_TTL: Duration = Duration::from_secs(15);
 /// Time for which the first probe after such a pause waits for the current list of nodes.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time after which a backup's manifest is downloaded and verified again.
+const MANIFEST_TTL: Duration = Duration::from_mins(10);
 /// Number of backups whose manifests are read.
 const MAX_BACKUPS: usize = 10;
 
@@ -53,6 +56,8 @@ pub(super) struct PageData {
     pub(super) forest: String,
     pub(super) probed_at: Timestamp,
     pub(super) is_stopped: bool,
+    /// How far the forest has been torn down according to the share, if at all.
+    pub(super) teardown: Option<ForestHalt>,
     pub(super) provider: Option<MachineProviderKind>,
     pub(super) document: Option<ForestDocument>,
     pub(super) is_command_running: bool,
@@ -87,8 +92,17 @@ pub(super) struct RecentBackups {
     /// The backups, newest first.
     pub(super) readable: Vec<BackupSummary>,
     pub(super) unreadable: Vec<(BackupId, CliError)>,
-    /// Number of revoked keys when the backups were verified.
-    pub(super) revoked_keys: usize,
+    pub(super) verified: VerifiedManifests,
+}
+
+/// The manifests that need not be downloaded again for a while.
+#[derive(Debug, Clone, Default)]
+pub(super) struct VerifiedManifests {
+    manifests: Vec<Arc<BackupManifest>>,
+    /// The time at which the first of them was verified.
+    since: Timestamp,
+    /// Number of revoked keys at that time.
+    revoked_keys: usize,
 }
 
 /// The server's access to the collected data.
@@ -295,8 +309,14 @@ impl<'a> PageDataCollector<'a> {
         let registry = self.read_share(move |share| share.read(&id)).await?;
         let provider = self.source().provider;
         let forest = self.source().record.id.clone();
-        let record = ForestRecord::require_live(provider.registry_client(), &registry, &forest)?;
-        let source = LocatedForest::locate(provider, &registry, record).await;
+        let record = ForestRecord::require_live(provider.registry_client(), &registry, &forest);
+        let teardown = match record.as_ref().map_err(|error| error.reason) {
+            Err(Reason::ForestUnknown) => Some(ForestHalt::TornDown),
+            Err(Reason::NameTaken) => Some(ForestHalt::PartlyTornDown),
+            _ => None,
+        };
+        self.publish(|page_data| page_data.teardown = teardown);
+        let source = LocatedForest::locate(provider, &registry, record?).await;
         self.source.replace(Rc::new(source));
 
         let env = provider.env.clone();
@@ -322,8 +342,8 @@ impl<'a> PageDataCollector<'a> {
     async fn list_backups(&self) -> Result<RecentBackups, CliError> {
         let forest = self.source().record.id.clone();
         let previous = self.published.borrow().backups.clone();
-        let known = previous.and_then(|reading| reading.result.ok()).unwrap_or_default();
-        self.read_share(move |share| read_recent_backups(share, &forest, &known)).await
+        let known = previous.and_then(|reading| reading.result.ok()).unwrap_or_default().verified;
+        self.read_share(move |share| read_recent_backups(share, &forest, known)).await
     }
 
     /// Runs `read` on another thread, because the share can block for any length of time.
@@ -336,11 +356,11 @@ impl<'a> PageDataCollector<'a> {
     }
 }
 
-/// Lists the newest backups. Those in `known` are downloaded and verified again only after a revocation.
+/// Lists the newest backups, and looks for the files of each. The manifests in `known` are not downloaded again.
 fn read_recent_backups(
     share: &RegistryClient,
     forest: &ForestId,
-    known: &RecentBackups,
+    mut known: VerifiedManifests,
 ) -> Result<RecentBackups, CliError> {
     let repository = BackupLocation::target(share, forest)?.repository;
     let ids = repository.ids()?;
@@ -350,29 +370,34 @@ fn read_recent_backups(
 
     let trust = share.backup_trust(&share.read_signed(forest)?)?;
     let revoked_keys = trust.revoked_keys.len();
-    let mut backups = RecentBackups { total: ids.len(), revoked_keys, ..RecentBackups::default() };
-    let mut listings = DataListings::default();
-
-    for id in ids.into_iter().take(MAX_BACKUPS) {
-        if known.revoked_keys == revoked_keys
-            && let Some(cached) = known.readable.iter().find(|backup| backup.id == id)
-        {
-            backups.readable.push(cached.clone());
-            continue;
+    if known.revoked_keys != revoked_keys || known.since + MANIFEST_TTL < Timestamp::now() {
+        known = VerifiedManifests { manifests: Vec::new(), since: Timestamp::now(), revoked_keys };
+    }
+    let mut manifest_of = |id: &BackupId| {
+        if let Some(manifest) = known.manifests.iter().find(|manifest| manifest.backup.id == *id) {
+            return Ok(Arc::clone(manifest));
         }
+        let found = repository.verified(id, &trust)?;
+        if found.author == BackupAuthor::Revoked {
+            return Err(CliError::new(Reason::BackupRevoked, "its node was revoked"));
+        }
+        let manifest = Arc::new(found.manifest);
+        known.manifests.push(Arc::clone(&manifest));
+        Ok(manifest)
+    };
 
-        match repository.verified(&id, &trust) {
-            Ok(found) if found.author == BackupAuthor::Revoked => {
-                backups.unreadable.push((id, CliError::new(Reason::BackupRevoked, "its node was revoked")));
-            }
-            Ok(found) if !repository.missing_files(&found.manifest, &mut listings)?.is_empty() => {
+    let mut backups = RecentBackups { total: ids.len(), ..RecentBackups::default() };
+    let mut listings = DataListings::default();
+    for id in ids.into_iter().take(MAX_BACKUPS) {
+        match manifest_of(&id) {
+            Ok(manifest) if !repository.missing_files(&manifest, &mut listings)?.is_empty() => {
                 let error =
                     CliError::new(Reason::BackupCorrupt, "it is incomplete, because files are missing");
                 backups.unreadable.push((id, error));
             }
-            Ok(found) => backups.readable.push(found.manifest.backup),
-            Err(error) => backups.unreadable.push((id, error.into())),
+            Ok(manifest) => backups.readable.push(manifest.backup.clone()),
+            Err(error) => backups.unreadable.push((id, error)),
         }
     }
-    Ok(backups)
+    Ok(RecentBackups { verified: known, ..backups })
 }

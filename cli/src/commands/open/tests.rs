@@ -2,14 +2,18 @@
 
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use forest_basics::binary::Sha256;
 use forest_basics::http::{ProxyPolicy, TrustRoots, client_builder};
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::HealthCheckName;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput, ConnectedClient, EventStatus, EventSubject};
+use forest_core::status_page::ForestHalt;
 use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::streams::{InventoryStream, StreamInventory};
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::collector::{PageData, PageDataReader, RecentBackups, SectionReading};
@@ -32,10 +36,14 @@ fn healthy_forest(node_count: u8) -> PageData {
 }
 
 fn render(page_data: &PageData) -> String {
+    respond(page_data, Timestamp::now()).1
+}
+
+fn respond(page_data: &PageData, now: Timestamp) -> ([(&'static str, String); 5], String) {
     let ui = Ui::non_interactive();
     ui.set_forest(&page_data.forest);
     let adapt = |message: &str, node: Option<&str>| adapt_message(&ui, message, node);
-    build_page(page_data, Timestamp::now(), MessageRenderer { adapt: &adapt }).to_http_response().1
+    build_page(page_data, now, MessageRenderer { adapt: &adapt }).to_http_response()
 }
 
 fn stream(name: &str, availability: &str) -> InventoryStream {
@@ -52,6 +60,21 @@ fn stream(name: &str, availability: &str) -> InventoryStream {
         "consumers": [],
     });
     serde_json::from_value(stream).unwrap()
+}
+
+fn client(name: &str) -> ConnectedClient {
+    ConnectedClient {
+        name: name.to_owned(),
+        library: "go 1.48.0".to_owned(),
+        node_id: "grove-node-1".parse().unwrap(),
+        user: None,
+        ip: "127.0.0.1".to_owned(),
+        protocol: "nats".to_owned(),
+        connected_at: Timestamp::now(),
+        subscriptions: 0,
+        published_messages: 0,
+        received_messages: 0,
+    }
 }
 
 fn set_streams(page_data: &mut PageData, streams: Vec<InventoryStream>) {
@@ -133,16 +156,10 @@ fn status_page_escapes_all_text_from_nodes_and_clients() {
     page_data.events.push((page_data.probes[0].target.node.clone(), vec![event]));
     set_streams(&mut page_data, vec![stream(&injection(), "available")]);
     let client = ConnectedClient {
-        name: injection(),
         library: injection(),
-        node_id: page_data.probes[0].target.node.clone(),
-        user: None,
         ip: injection(),
         protocol: injection(),
-        connected_at: Timestamp::now(),
-        subscriptions: 0,
-        published_messages: 0,
-        received_messages: 0,
+        ..client(&injection())
     };
     page_data.clients = Some(SectionReading::new(Ok(ClientListOutput { total: 1, clients: vec![client] })));
 
@@ -191,6 +208,99 @@ fn status_page_of_a_stopped_forest_suggests_starting_it() {
     let mut page_data = PageData { is_stopped: true, ..healthy_forest(1) };
     kill_node(&mut page_data.probes, 0);
     assert_in_order(&render(&page_data), &[">Stopped<", "morpheus node start grove"]);
+}
+
+#[test]
+fn status_page_of_a_torn_down_forest_says_so_unless_nodes_respond() {
+    let mut page_data =
+        PageData { is_stopped: true, teardown: Some(ForestHalt::TornDown), ..healthy_forest(1) };
+    let feigned = respond(&page_data, page_data.probed_at).1;
+    assert_in_order(
+        &feigned,
+        &["verdict warn", "the share says that the forest is torn down", "grove-node-1"],
+    );
+
+    kill_node(&mut page_data.probes, 0);
+    let page = render(&page_data);
+    assert!(page.contains(">Torn down<") && !page.contains("node start"), "{page}");
+    page_data.teardown = Some(ForestHalt::PartlyTornDown);
+    assert_in_order(&render(&page_data), &[">Partly torn down<", "morpheus teardown grove"]);
+}
+
+/// Returns a healthy forest whose nodes report these `changes` to a complete and clean inventory of the streams.
+fn forest_with_stream_health(changes: &Value) -> PageData {
+    let mut health = json!({"completeness": "complete", "replicas_behind": 0, "problems": []});
+    health.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    let jetstream = json!({
+        "storage_bytes": 0, "storage_limit_bytes": 1_000_000_000, "memory_bytes": 0,
+        "streams": 2, "consumers": 0, "messages": 0, "stream_health": health,
+    });
+    let mut page_data = healthy_forest(3);
+    for probe in &mut page_data.probes {
+        report_mut(probe).jetstream = serde_json::from_value(jetstream.clone()).unwrap();
+    }
+    page_data
+}
+
+#[track_caller]
+fn assert_not_green(page: &str, explanation: &str) {
+    assert!(!page.contains("verdict pass") && !page.contains("Healthy"), "{page}");
+    assert_in_order(page, &["verdict warn", explanation, "totals"]);
+}
+
+#[test]
+fn status_page_is_green_only_while_the_streams_are_known_to_be_available() {
+    let render_fresh = |page_data: &PageData| respond(page_data, page_data.probed_at).1;
+    let mut page_data = forest_with_stream_health(&json!({}));
+    assert_in_order(&render_fresh(&page_data), &["verdict pass", "Healthy", "all streams available"]);
+
+    for (changes, explanation) in [
+        (json!({"streams_without_leader": 2}), "2 streams without a known leader"),
+        (json!({"streams_offline": 1}), "1 stream offline"),
+        (json!({"completeness": "unknown"}), "stream availability unknown"),
+        (json!({"settling": true}), "Not confirmed"),
+    ] {
+        assert_not_green(&render_fresh(&forest_with_stream_health(&changes)), explanation);
+    }
+
+    set_streams(&mut page_data, vec![stream("ORDERS", "leaderless")]);
+    assert_not_green(&render_fresh(&page_data), "1 stream offline or without a leader");
+}
+
+#[test]
+fn status_page_is_not_green_with_old_probes() {
+    let page_data = forest_with_stream_health(&json!({}));
+    let page = respond(&page_data, page_data.probed_at + SignedDuration::from_hours(3)).1;
+    assert_not_green(&page, "the nodes were last read 3 h");
+}
+
+#[test]
+fn status_page_has_a_row_for_every_client_and_stream() {
+    let mut page_data = healthy_forest(1);
+    let clients = (1..=58).map(|n| client(&format!("client-{n}"))).collect();
+    page_data.clients = Some(SectionReading::new(Ok(ClientListOutput { total: 58, clients })));
+    set_streams(&mut page_data, (1..=58).map(|n| stream(&format!("STREAM_{n}"), "available")).collect());
+
+    let page = render(&page_data);
+
+    assert_eq!([page.matches(">client-").count(), page.matches(">STREAM_").count()], [58, 58]);
+    assert_eq!(page.matches("<summary>8 more").count(), 2);
+}
+
+#[test]
+fn policy_of_the_status_page_also_allows_the_style_of_the_next_refresh() {
+    let page_data = healthy_forest(1);
+    let (headers, _) = respond(&page_data, Timestamp::now());
+    let (_, policy) = headers.iter().find(|(name, _)| *name == "content-security-policy").unwrap();
+
+    let next_page = render(&page_data);
+
+    for element in ["style", "script"] {
+        let (_, rest) = next_page.split_once(&format!("<{element}>")).unwrap();
+        let (text, _) = rest.split_once(&format!("</{element}>")).unwrap();
+        let digest = STANDARD.encode(Sha256::digest(text).0);
+        assert!(policy.contains(&format!("{element}-src 'sha256-{digest}';")), "{policy}");
+    }
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use forest_core::output::{ClientListOutput, ConnectedClient};
 use forest_core::status_page::widgets::{
     MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel, seconds_since,
 };
-use forest_core::status_page::{StatusPage, StatusPageServer};
+use forest_core::status_page::{ForestHalt, StatusPage, StatusPageServer};
 use forest_core::streams::{
     DataAvailability, InventoryReplica, InventoryStream, ReplicaState, StreamHealthReport, StreamInventory,
     StreamProblem, format_name_list,
@@ -18,15 +18,15 @@ use forest_core::streams::{
 use jiff::Timestamp;
 use maud::{Markup, html};
 
-use super::collector::{PageData, RecentBackups, SectionReading};
+use super::collector::{PAGE_DATA_TTL, PageData, RecentBackups, SectionReading};
 use crate::commands::examination::node_states;
 use crate::commands::user::required_login_command;
 use crate::transport::probe::reports;
 use crate::ui::{Ui, pluralize};
 
 const STYLE: &str = include_str!("style.css");
-/// Maximum number of streams, and of clients, that the page shows.
-const MAX_ROWS: usize = 50;
+/// Number of rows of a table that are visible before it is expanded.
+const VISIBLE_ROWS: usize = 50;
 /// Number of subjects that are shown for a stream.
 const MAX_SUBJECTS: usize = 3;
 /// Age in seconds from which a section says when its data was read.
@@ -120,7 +120,8 @@ pub(super) fn build_page<'a>(
         state,
         server: StatusPageServer::Morpheus {
             probed_at: page_data.probed_at,
-            is_stopped: page_data.is_stopped,
+            halt: page_data.teardown.or(page_data.is_stopped.then_some(ForestHalt::Stopped)),
+            doubt: find_doubt(page_data, now),
             sections,
             style: STYLE,
         },
@@ -128,6 +129,35 @@ pub(super) fn build_page<'a>(
         now,
         messages,
     }
+}
+
+/// Returns what speaks against a healthy forest although the nodes' reports, as they were last read, do not show it.
+fn find_doubt(page_data: &PageData, now: Timestamp) -> Option<String> {
+    let age = seconds_since(page_data.probed_at, now);
+    if age > PAGE_DATA_TTL.as_secs() {
+        return Some(format!("the nodes were last read {} ago", format_duration(age)));
+    }
+    if let Some(teardown) = page_data.teardown {
+        return Some(format!("the share says that the forest is {}", teardown.label().to_lowercase()));
+    }
+
+    if let Some(SectionReading { result: Ok(inventory), .. }) = &page_data.streams {
+        let unavailable =
+            inventory.streams.iter().filter(|stream| stream_tone(stream) == StatusTone::Fail).count();
+        if unavailable > 0 {
+            return Some(format!(
+                "{} offline or without a leader when last read",
+                pluralize(unavailable, "stream")
+            ));
+        }
+    }
+
+    let backups = page_data.backups.as_ref()?.result.as_ref().ok()?;
+    let (newest_unusable, _) = backups.unreadable.first()?;
+    if backups.readable.first().is_some_and(|usable| usable.id > *newest_unusable) {
+        return None;
+    }
+    Some("the newest backup is not usable".to_owned())
 }
 
 /// Renders a section with its data, or with the reason why there is none.
@@ -153,6 +183,20 @@ fn render_section<T>(
         summary = format!("{summary}, as of {} ago", format_duration(age));
     }
     render_panel(&id, title, &summary, &body)
+}
+
+/// Renders all `rows`, of which the later ones are folded away. A browser's search still finds them. `id` must be unique.
+fn render_long_table<const N: usize>(
+    id: &str,
+    columns: &[TableColumn; N],
+    mut rows: impl ExactSizeIterator<Item = [Markup; N]>,
+) -> Markup {
+    html! {
+        (render_table(columns, rows.by_ref().take(VISIBLE_ROWS)))
+        @if rows.len() > 0 {
+            details .more id=(id) { summary { (rows.len()) " more" } (render_table(columns, rows)) }
+        }
+    }
 }
 
 /// Renders a table whose first column names each row. A table without rows is omitted.
@@ -185,7 +229,6 @@ fn render_table<const N: usize>(
 
 fn render_streams(inventory: &StreamInventory, context: SectionContext<'_>) -> SectionContents {
     let SectionContext { page_data, messages, .. } = context;
-    let forest = &page_data.forest;
     let health = StreamHealthReport::select(reports(&page_data.probes));
     let problems = health.map_or(&[][..], |(_, health)| &health.problems);
     let mut streams = inventory.streams_by_urgency();
@@ -193,10 +236,7 @@ fn render_streams(inventory: &StreamInventory, context: SectionContext<'_>) -> S
     streams.sort_by_key(|stream| std::cmp::Reverse(stream_state(stream, problems).0));
 
     let body = html! {
-        (render_table(&STREAM_COLUMNS, streams.iter().copied().take(MAX_ROWS).map(|stream| stream_cells(stream, problems))))
-        @if streams.len() > MAX_ROWS {
-            (messages.render_notice(StatusTone::Info, &format!("The first {MAX_ROWS} are shown. To list all, run `morpheus stream list {forest}`")))
-        }
+        (render_long_table("more-streams", &STREAM_COLUMNS, streams.iter().map(|stream| stream_cells(stream, problems))))
         @if let Some(gaps) = inventory.describe_gaps() {
             (messages.render_notice(StatusTone::Info, &gaps))
         } @else if streams.is_empty() {
@@ -278,12 +318,12 @@ fn render_clients(list: &ClientListOutput, context: SectionContext<'_>) -> Secti
         page_data.document.as_ref().and_then(|document| required_login_command(&document.spec));
     let command = login_command.as_deref().unwrap_or("morpheus connect FOREST");
 
-    let shown = &list.clients[..MAX_ROWS.min(list.clients.len())];
+    let rows = list.clients.iter().map(|client| client_cells(client, page_data, now));
     let body = html! {
-        (render_table(&CLIENT_COLUMNS, shown.iter().map(|client| client_cells(client, page_data, now))))
-        @if list.total > shown.len() {
-            (messages.render_notice(StatusTone::Info, &format!("The {} that have published the most messages are shown.", shown.len())))
-        } @else if shown.is_empty() {
+        (render_long_table("more-clients", &CLIENT_COLUMNS, rows))
+        @if list.total > list.clients.len() {
+            (messages.render_notice(StatusTone::Info, &format!("The nodes list only {} of them.", list.clients.len())))
+        } @else if list.clients.is_empty() {
             p .empty { (messages.render(&format!("No client is connected. To connect one, run `{command}`"))) }
         }
     };

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct ClientListOutput {
     /// Number of connections to the servers that responded, including those that are not listed.
     pub total: usize,
-    /// Up to 100 connections of each server. Those that have published the most messages come first.
+    /// Up to 10,000 connections of each server and account. Those that have published the most messages come first.
     pub clients: Vec<ConnectedClient>,
 }
 

@@ -2,6 +2,12 @@
 const REFRESH_INTERVAL_MS = 3000;
 // The server waits for several seconds if a node hangs.
 const REQUEST_TIMEOUT_MS = 8000;
+// Time without an update from which the page says its age, as it must after a phone has slept.
+const STALE_AFTER_MS = 15000;
+const AGE_UNITS = [["d", 86400], ["h", 3600], ["min", 60], ["s", 1]];
+// A saved copy of the page has no server. Otherwise only the browser's clock counts, because the server's may differ.
+const isSaved = location.protocol === "file:";
+let updatedAt = isSaved ? Date.parse(document.getElementById("stale").dataset.time) : Date.now();
 let isRefreshing = false;
 let isRefreshQueued = false;
 
@@ -42,7 +48,17 @@ function show(page) {
   document.title = page.title;
 }
 
+function showAge() {
+  const age = Date.now() - updatedAt;
+  const seconds = Math.max(1, Math.floor(age / 1000));
+  const [unit, length] = AGE_UNITS.find(([, length]) => seconds >= length);
+  document.getElementById("stale-age").textContent = `${Math.floor(seconds / length)} ${unit}`;
+  const classes = document.body.classList;
+  classes.toggle("stale", age >= STALE_AFTER_MS || classes.contains("offline"));
+}
+
 async function refresh() {
+  showAge();
   if (document.hidden) return;
   if (isRefreshing) {
     isRefreshQueued = true;
@@ -53,11 +69,13 @@ async function refresh() {
     const response = await fetch(location.pathname, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
     if (!response.ok) throw new Error(response.statusText);
     show(new DOMParser().parseFromString(await response.text(), "text/html"));
+    updatedAt = Date.now();
     document.body.classList.remove("offline");
   } catch {
     document.body.classList.add("offline");
     document.title = "Not responding";
   }
+  showAge();
   isRefreshing = false;
   if (isRefreshQueued) {
     isRefreshQueued = false;
@@ -65,8 +83,9 @@ async function refresh() {
   }
 }
 
-// A saved copy of the page has no server.
-if (location.protocol !== "file:") {
+if (isSaved) {
+  showAge();
+} else {
   document.addEventListener("visibilitychange", refresh);
   setInterval(refresh, REFRESH_INTERVAL_MS);
 }

@@ -13,8 +13,12 @@ pub mod widgets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use forest_basics::binary::Sha256;
 use forest_basics::reason::HealthStatus;
 use forest_basics::size::format_bytes;
+use forest_basics::time::rfc3339;
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use nodes::NodeRow;
@@ -58,8 +62,10 @@ pub enum StatusPageServer<'a> {
     Morpheus {
         /// The time at which the nodes were probed.
         probed_at: Timestamp,
-        /// Whether the operator has stopped the forest.
-        is_stopped: bool,
+        /// Why no node is expected to respond, if that is so.
+        halt: Option<ForestHalt>,
+        /// An observation besides the diagnosis that speaks against a healthy forest.
+        doubt: Option<String>,
         /// The sections that follow the nodes.
         sections: Markup,
         /// The CSS for those sections.
@@ -67,15 +73,50 @@ pub enum StatusPageServer<'a> {
     },
 }
 
+/// A state of a forest in which its nodes are silent on purpose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForestHalt {
+    /// The operator or a reboot has stopped the nodes.
+    Stopped,
+    /// A teardown is running, or was interrupted.
+    PartlyTornDown,
+    /// The forest no longer exists.
+    TornDown,
+}
+
+impl ForestHalt {
+    /// Returns the name of the state.
+    #[must_use]
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Stopped => "Stopped",
+            Self::PartlyTornDown => "Partly torn down",
+            Self::TornDown => "Torn down",
+        }
+    }
+}
+
+/// Returns the source expression with which a Content Security Policy allows an element with this `text`.
+///
+/// A nonce would not do. The script parses each new page under the policy of the first, which lacks the new nonce.
+fn policy_source(text: &str) -> String {
+    format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text).0))
+}
+
 impl StatusPage<'_> {
     /// Returns the HTTP headers and the body of the page. Its Content Security Policy allows only its own style and
     /// script, and requests only to its own server.
     #[must_use]
     pub fn to_http_response(&self) -> ([(&'static str, String); 5], String) {
-        let nonce = format!("{:032x}", rand::random::<u128>());
+        let style = match &self.server {
+            StatusPageServer::Agent(_) => STYLE.to_owned(),
+            StatusPageServer::Morpheus { style, .. } => [STYLE, style].concat(),
+        };
         let policy = format!(
-            "default-src 'none'; style-src 'nonce-{nonce}'; script-src 'nonce-{nonce}'; connect-src 'self'; \
-             base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+            "default-src 'none'; style-src {}; script-src {}; connect-src 'self'; \
+             base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+            policy_source(&style),
+            policy_source(SCRIPT)
         );
         let headers = [
             ("content-type", "text/html; charset=utf-8".to_owned()),
@@ -84,7 +125,7 @@ impl StatusPage<'_> {
             ("x-content-type-options", "nosniff".to_owned()),
             ("referrer-policy", "no-referrer".to_owned()),
         ];
-        (headers, self.render_html(&nonce).into_string())
+        (headers, self.render_html(&style).into_string())
     }
 
     fn reports(&self) -> impl Iterator<Item = &HealthReport> {
@@ -100,15 +141,15 @@ impl StatusPage<'_> {
         votes.into_iter().max_by_key(|(_, count)| *count).map(|(leader, _)| leader)
     }
 
-    fn render_html(&self, nonce: &str) -> Markup {
+    fn render_html(&self, style: &str) -> Markup {
         let rows = NodeRow::for_forest(&self.state, &self.diagnosis, self.meta_leader());
-        let (server_name, extra_style) = match &self.server {
-            StatusPageServer::Agent(node) => (*node, ""),
-            StatusPageServer::Morpheus { style, .. } => ("morpheus open", *style),
+        let (server_name, halt) = match &self.server {
+            StatusPageServer::Agent(node) => (*node, None),
+            StatusPageServer::Morpheus { halt, .. } => ("morpheus open", *halt),
         };
-        let is_stopped = self.reports().next().is_none()
-            && matches!(self.server, StatusPageServer::Morpheus { is_stopped: true, .. });
-        let title = if is_stopped { "stopped".to_owned() } else { self.diagnosis.headline() };
+        // A client of the share can feign a teardown, which must not hide the nodes that respond.
+        let halt = halt.filter(|_| self.reports().next().is_none());
+        let title = halt.map_or_else(|| self.diagnosis.headline(), |halt| halt.label().to_lowercase());
 
         html! {
             (DOCTYPE)
@@ -117,14 +158,18 @@ impl StatusPage<'_> {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.state.forest) ": " (title) }
-                    style nonce=(nonce) { (PreEscaped(STYLE)) (PreEscaped(extra_style)) }
+                    style { (PreEscaped(style)) }
                 }
                 body {
                     (PreEscaped(ICONS))
-                    p #offline role="alert" { (server_name) " is not responding. This page shows the last known state." }
+                    p #stale data-time=(rfc3339(self.now)) {
+                        span #offline role="alert" { (server_name) " is not responding. " }
+                        "This page shows the state of " span #stale-age {} " ago."
+                    }
+                    noscript { p .notice { "This page shows the state at " (rfc3339(self.now)) ". Reload it to update it." } }
                     (self.render_top_bar())
-                    @if is_stopped {
-                        main { (self.render_stopped_headline()) }
+                    @if let Some(halt) = halt {
+                        main { (self.render_halt(halt)) }
                     } @else {
                         main {
                             (self.render_headline())
@@ -143,7 +188,7 @@ impl StatusPage<'_> {
                             }
                         }
                     }
-                    script nonce=(nonce) { (PreEscaped(SCRIPT)) }
+                    script { (PreEscaped(SCRIPT)) }
                 }
             }
         }
@@ -163,25 +208,66 @@ impl StatusPage<'_> {
         }
     }
 
-    fn render_stopped_headline(&self) -> Markup {
+    fn render_halt(&self, halt: ForestHalt) -> Markup {
+        let (tone, explanation, next) = match halt {
+            ForestHalt::Stopped => (
+                StatusTone::Info,
+                "The nodes were stopped on request or by a reboot.",
+                "`morpheus node start FOREST`",
+            ),
+            ForestHalt::PartlyTornDown => (
+                StatusTone::Warn,
+                "A teardown is running or was interrupted. The remaining machines may still cost money.",
+                "`morpheus teardown FOREST`",
+            ),
+            ForestHalt::TornDown => (StatusTone::Info, "The forest no longer exists.", "`morpheus list`"),
+        };
         html! {
             div #headline .panel {
-                div .verdict .info {
-                    (StatusTone::Info.render_icon())
-                    div { h1 aria-live="polite" { "Stopped" } p { "The nodes were stopped on request or by a reboot." } }
-                    p .next-step { small { "Next step" } (self.messages.render("`morpheus node start FOREST`")) }
+                div .verdict .(tone.class()) {
+                    (tone.render_icon())
+                    div { h1 aria-live="polite" { (halt.label()) } p { (explanation) } }
+                    p .next-step { small { "Next step" } (self.messages.render(next)) }
                 }
             }
         }
     }
 
+    fn doubt(&self) -> Option<&str> {
+        match &self.server {
+            StatusPageServer::Agent(_) => None,
+            StatusPageServer::Morpheus { doubt, .. } => doubt.as_deref(),
+        }
+    }
+
+    /// Returns the tone of the headline, and the word for a forest without problems. The diagnosis gives each fault a grace
+    /// period, so the absence of problems alone does not make a forest healthy.
+    fn verdict(&self) -> (StatusTone, &'static str) {
+        let Diagnosis { status, problems, expected, is_inconclusive, .. } = &self.diagnosis;
+        let has_unavailable_streams = self
+            .state
+            .streams
+            .is_some_and(|health| health.streams_offline > 0 || health.streams_without_leader > 0);
+
+        if *status != HealthStatus::Pass {
+            ((*status).into(), "Failing")
+        } else if !problems.is_empty()
+            || *is_inconclusive
+            || has_unavailable_streams
+            || self.doubt().is_some()
+        {
+            // The problem of an application leaves the forest's status as it is, but must not appear in green.
+            (StatusTone::Warn, "Not confirmed healthy")
+        } else if !expected.is_empty() {
+            (StatusTone::Info, "Changing")
+        } else {
+            (StatusTone::Pass, "Healthy")
+        }
+    }
+
     fn render_headline(&self) -> Markup {
-        let Diagnosis { status, problems, expected, notices, node_summary, stream_summary, .. } =
-            &self.diagnosis;
-        // The problem of an application leaves the forest's status as it is, but must not appear in green.
-        let least_status = if problems.is_empty() { HealthStatus::Pass } else { HealthStatus::Warn };
-        let tone = StatusTone::from(least_status.max(*status));
-        let label = if *status == HealthStatus::Pass { "Healthy" } else { "Failing" };
+        let Diagnosis { problems, expected, notices, node_summary, stream_summary, .. } = &self.diagnosis;
+        let (tone, label) = self.verdict();
 
         html! {
             div #headline .panel {
@@ -196,7 +282,7 @@ impl StatusPage<'_> {
                             }
                         } @else {
                             h1 aria-live="polite" aria-atomic="true" { span { (label) ":" } " " (node_summary) }
-                            p { (stream_summary) }
+                            p { (self.doubt().unwrap_or(stream_summary)) }
                         }
                     }
                 }

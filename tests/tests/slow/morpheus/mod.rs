@@ -27,6 +27,7 @@ mod scenarios;
 mod server_options;
 mod slow_servers;
 mod stalled_sources;
+mod status_page;
 mod stop;
 mod streams;
 mod tls_memory;

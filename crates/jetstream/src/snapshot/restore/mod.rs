@@ -34,7 +34,7 @@ use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, RestoreRe
 use forest_core::streams::{InventoryCompleteness, StreamContents, format_count, format_name_list};
 use futures::{StreamExt as _, TryStreamExt as _};
 use jiff::Timestamp;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
@@ -180,7 +180,7 @@ impl PreparedRestore {
         self.require_no_blockers()?;
 
         // A wait after the safety backup would leave more messages out of that.
-        proposals::wait_until(self.deletable_at).await;
+        sleep_until(self.deletable_at).await;
 
         if self.replaced_streams().is_empty() {
             return Ok(());

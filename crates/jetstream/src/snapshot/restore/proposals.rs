@@ -6,7 +6,6 @@ use std::time::Duration;
 use forest_core::nats::monitor::StreamConfig;
 use forest_core::streams::InventoryStream;
 use jiff::Timestamp;
-use tokio::time::Instant;
 
 use crate::snapshot::restore_marker::is_being_restored;
 
@@ -33,14 +32,6 @@ pub(super) fn remaining_period(
 /// Returns the rest of the period that began at `created`. A server whose clock is ahead does not prolong it.
 fn period_after(created: Timestamp, now: Timestamp) -> Duration {
     PROPOSAL_PERIOD.saturating_sub(now.duration_since(created).try_into().unwrap_or_default())
-}
-
-#[expect(
-    clippy::disallowed_methods,
-    reason = "nothing shows when the server has stopped proposing consumers"
-)]
-pub(super) async fn wait_until(deadline: Instant) {
-    tokio::time::sleep_until(deadline).await;
 }
 
 #[cfg(test)]

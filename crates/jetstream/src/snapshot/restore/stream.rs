@@ -9,12 +9,11 @@ use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
 use futures::{StreamExt as _, stream};
 use serde_json::json;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::confirm::{StreamFailures, check_contents, wait_for_consumers, wait_for_replicas};
 use super::plan::{StreamRestoreStep, with_replica_count};
-use super::proposals;
+use super::proposals::PROPOSAL_PERIOD;
 use super::replicate::add_replicas;
 use super::send::send_snapshot;
 use crate::client::NatsClient;
@@ -189,7 +188,7 @@ impl StreamRestorer<'_> {
     /// has created since, is kept. So is an unavailable mirror, which could be either.
     async fn discard(&self, attempts: &[&mut RestoreAttempt<'_>]) {
         if self.observer.is_some() && attempts.iter().any(|attempt| !attempt.sent.consumers.is_empty()) {
-            proposals::wait_until(Instant::now() + proposals::PROPOSAL_PERIOD).await;
+            Poller::without_timeout(PROPOSAL_PERIOD).pause().await;
         }
         let discard = async |name: &str, id: &str| {
             // A mirror has no subjects.

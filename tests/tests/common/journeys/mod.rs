@@ -60,20 +60,16 @@ journeys! {
     System team on production {
         team::agent_check_finds_nothing_to_change(3),
         team::nodes_are_known_by_their_hosts(3),
-        commands::add_and_remove_a_user(3),
-        commands::set_a_variable_and_restart(3),
         balance::grow_and_rebalance(3),
         commands::shrink_by_the_busiest_node(4),
         commands::upgrade_the_agent(3),
         commands::upgrade_the_engine(3),
-        commands::rotate_the_root_ca(3),
         commands::verify_and_repair_a_replica(3),
         accounts::restore_the_streams_of_two_accounts(3),
         commands::repair_a_killed_node(3),
         team::outdated_file_is_told_of_a_replacement(3),
         commands::apply_settings_and_another_node(3),
         team::stolen_machine_stays_out(4),
-        commands::change_the_operators(3),
         team::second_operator_applies_from_an_empty_home(3),
         team::drill_on_a_new_computer(3),
         team::restore_after_the_loss_of_all_machines(3),
@@ -83,9 +79,7 @@ journeys! {
         devices::phone_grows_the_forest_and_gets_a_login(1),
         deploy::deployments_lose_no_payment(3),
         releases::upgrade_to_the_second_release(3),
-        commands::promote_a_standby_node(3),
         webhooks::webhooks_become_tasks_before_and_after_a_failover(3),
-        devices::both_devices_restart_every_node(3),
         commands::tear_down(3),
     }
 
@@ -96,6 +90,21 @@ journeys! {
         hand_made::start_all_nodes_after_a_crash(3),
         hand_made::forget_a_dead_node_and_start_another(3),
         hand_made::leave_with_the_single_replica(3),
+    }
+
+    Slow team_credentials on production {
+        commands::add_and_remove_a_user(3),
+        commands::set_a_variable_and_restart(3),
+        commands::rotate_the_root_ca(3),
+        commands::change_the_operators(3),
+        team::second_operator_applies_from_an_empty_home(3),
+        team::restore_after_the_loss_of_all_machines(3),
+    }
+
+    Slow two_devices_in_the_cloud on cloud_nimsforest_with_two_devices {
+        devices::phone_grows_the_forest_and_gets_a_login(1),
+        commands::promote_a_standby_node(3),
+        devices::both_devices_restart_every_node(3),
     }
 
     Slow upgrade_of_nats_servers on previous_release {

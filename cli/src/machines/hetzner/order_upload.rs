@@ -130,7 +130,7 @@ impl RunningUploads {
                 match current {
                     UploadState::Waiting => {}
                     UploadState::Sending { sent, length } => {
-                        progress.set_transfer_progress(&task, sent, length)
+                        progress.set_transfer_progress(&task, sent, length);
                     }
                     UploadState::Done { length } => break progress.finish(&task, &describe_upload(length)),
                     UploadState::Failed(error) => return Err(error),

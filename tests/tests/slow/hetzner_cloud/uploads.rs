@@ -26,7 +26,7 @@ fn wait_until_server_asks_for_the_agent(cloud: &SimulatedCloud, node: &str) {
     wait_until("the server asks for the agent in vain", || {
         let mut has_asked = false;
         cloud.for_each_machine(|machine| {
-            has_asked |= machine.name == node && machine.console_log().contains("error: 404")
+            has_asked |= machine.name == node && machine.console_log().contains("error: 404");
         });
         has_asked.then_some(())
     });

@@ -16,7 +16,7 @@ use super::tls_ports::listen_on_a_free_port;
 use crate::common::cli_host::LocalForestCliFixture;
 
 const TLS_PORT: u16 = 9444;
-const CONNECTIONS: usize = 4096;
+const MAX_CONNECTIONS: u64 = 4096;
 /// The size of the buffers of a connection.
 const REQUEST_BYTES: usize = 16 << 10;
 const MAX_KEPT_BYTES: u64 = 16 << 20;
@@ -35,6 +35,8 @@ async fn echo(listener: TcpListener) {
 fn agent_returns_the_memory_of_a_full_tls_port() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
+    // A port takes at most a sixteenth of the agent's limit, which is the same.
+    let count = limit.maximum.map_or(MAX_CONNECTIONS, |files| MAX_CONNECTIONS.min(files / 16));
     let runtime = Runtime::new().unwrap();
     let application = listen_on_a_free_port();
     let port = application.local_addr().unwrap().port();
@@ -59,7 +61,7 @@ fn agent_returns_the_memory_of_a_full_tls_port() {
         connection
     };
     let mut connections: Vec<_> =
-        runtime.block_on(stream::iter(0..CONNECTIONS).map(connect).buffered(32).collect());
+        runtime.block_on(stream::iter(1..count).map(connect).buffered(32).collect());
     let full_bytes = process::resident_memory(agent);
     assert!(full_bytes > idle_bytes + 2 * MAX_KEPT_BYTES, "{idle_bytes} bytes grew only to {full_bytes}");
 

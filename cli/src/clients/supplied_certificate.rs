@@ -74,7 +74,11 @@ pub(crate) fn load_supplied_certificate(
         // Release 0.1 stored a chain as it was written.
         Err(_) if stored.is_some_and(|stored| stored.chain == written) => Ok(stored.cloned()),
         Err(problem) => {
-            let error = refusal(&files.cert_file, &problem.to_string());
+            let file = match problem {
+                CertificateProblem::NoKey | CertificateProblem::UnsupportedKey => &files.key_file,
+                _ => &files.cert_file,
+            };
+            let error = refusal(file, &problem.to_string());
             Err(match problem.next_step() {
                 Some(step) => error.with_next(step),
                 None => error,

@@ -32,6 +32,11 @@ impl NatsServerRequestError {
     pub fn is(&self, kind: NatsApiErrorKind) -> bool {
         matches!(&self.cause, NatsRequestErrorCause::Api(error) if error.kind() == kind)
     }
+
+    /// Returns whether the server refused the connection because it has its maximum. The protocol gives that no code.
+    pub fn is_connection_limit(&self) -> bool {
+        matches!(&self.cause, NatsRequestErrorCause::Other(text) if text.contains("maximum connections exceeded"))
+    }
 }
 
 /// The cause of a `NatsServerRequestError`.

@@ -28,7 +28,16 @@ pub async fn connect(
     reason: Reason,
 ) -> Result<NatsClient, Fault> {
     let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await;
-    let nats = nats.map_err(|err| Fault::new(reason, err.to_string()))?;
+    let nats = nats.map_err(|err| {
+        if !err.is_connection_limit() {
+            return Fault::new(reason, err.to_string());
+        }
+        let remedy = format!(
+            "close unused connections, or raise the limit that `morpheus doctor {}` names",
+            settings.forest
+        );
+        Fault::new(reason, "the node's server has its maximum of connections").with_remedy(remedy)
+    })?;
     Ok(nats.with_accounts(logins))
 }
 

@@ -27,6 +27,7 @@ impl ForestSpec {
         let mut mistakes = Mistakes::default();
         for stream in self.declared_streams() {
             mistakes.check_stream(stream);
+            mistakes.check_replicas(stream, self.node_count());
             mistakes.check_origins(stream, self);
         }
 
@@ -82,6 +83,8 @@ impl Mistakes {
             subject.split('.').any(|token| token.len() > 1 && token.contains(['*', '>']));
         let problem = if subject.contains(',') {
             "is one subject with a comma in it; write each subject as its own item of a list"
+        } else if subject.contains(['“', '”', '‘', '’']) {
+            "has typographic quotes, which are part of the subject; write straight ones"
         } else if has_partial_wildcard {
             "matches only itself there, because a wildcard must be a whole token between dots"
         } else if subject.split(['.', '/']).any(|token| matches!(token, "#" | "+")) {
@@ -142,6 +145,16 @@ impl Mistakes {
             if consumer.get("deliver_group").is_some() && consumer.get("deliver_subject").is_none() {
                 self.add(&key, "deliver_group has no effect without deliver_subject");
             }
+        }
+    }
+
+    fn check_replicas(&mut self, stream: DeclaredStream<'_>, nodes: Option<u8>) {
+        let replicas = stream.spec.values.get("num_replicas").and_then(Value::as_u64);
+        if let Some((replicas, nodes)) = replicas.zip(nodes)
+            && replicas > u64::from(nodes)
+        {
+            let problem = format!("{replicas} replicas need as many nodes, but the spec has {nodes}");
+            self.add(&format!("{}.num_replicas", stream.key()), &problem);
         }
     }
 
@@ -209,6 +222,11 @@ mod tests {
             (
                 "streams: { A: { subjects: ['orders.*,refunds.*'], consumers: { c: { filter_subject: orders.new } } } }",
                 "streams.A.subjects: \"orders.*,refunds.*\" is one subject with a comma",
+            ),
+            ("streams: { A: { subjects: [“orders.*”] } }", "has typographic quotes"),
+            (
+                "nodes: 1\nstreams: { A: { num_replicas: 3 } }",
+                "streams.A.num_replicas: 3 replicas need as many",
             ),
             ("streams: { A: { subjects: ['orders*'] } }", "must be a whole token"),
             ("streams: { A: { subjects: ['sensors/#'] } }", "takes # and + literally"),

@@ -23,6 +23,7 @@ mod fault;
 mod firewall;
 mod health;
 mod host;
+mod listener;
 mod logging;
 mod membership;
 mod nimsforest;

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 
 use super::goal;
 use crate::application_ports::{ApplicationPortKind, ApplicationPorts};
-use crate::health::{self, ConnTimeouts};
+use crate::listener::{self, ConnTimeouts};
 use crate::node::ObservedNodeState;
 
 /// The path of a challenge, without its token.
@@ -44,7 +44,8 @@ pub(super) async fn serve(
 ) -> io::Result<Infallible> {
     let port = ports.open(ApplicationPortKind::Http, address)?;
     let app = router(move || goal::account_key(&observed.borrow()).cloned());
-    port.serve(|connection| health::serve_plain_connection(connection, app.clone(), TIMEOUTS).map(drop)).await
+    port.serve(|connection| listener::serve_plain_connection(connection, app.clone(), TIMEOUTS).map(drop))
+        .await
 }
 
 pub(super) fn router(account_key: impl Fn() -> Option<Secret> + Clone + Send + Sync + 'static) -> Router {
@@ -92,7 +93,7 @@ mod tests {
         let key = AcmeGoal::example(0, 1).account_key;
         let token = "a-B_".repeat(8);
         let expected = format!("{token}.{}", thumbprint(&key).unwrap());
-        let listener = health::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let listener = listener::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let origin = format!("http://{}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, router(move || Some(key.clone()))).into_future());
         let client = http::plain_client(Duration::from_secs(60)).unwrap();

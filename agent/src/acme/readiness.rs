@@ -109,7 +109,7 @@ mod tests {
             || AcmeGoal { own_addresses: vec![Ipv4Addr::LOCALHOST.into()], ..AcmeGoal::example(0, 1) };
         let previous = example();
         let key = previous.account_key.clone();
-        let listener = crate::health::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let listener = crate::listener::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(axum::serve(listener, challenge::router(move || Some(key.clone()))).into_future());
 

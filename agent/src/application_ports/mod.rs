@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::health::{self, AcceptedConnection, ConnLimits, ConnectionTasks, EvictionCounts};
+use crate::listener::{self, AcceptedConnection, ConnLimits, ConnectionTasks, EvictionCounts};
 
 /// Time after which an inherited socket that nothing serves is closed. The spec may no longer have its port.
 const UNCLAIMED_SOCKET_TTL: Duration = Duration::from_secs(30);
@@ -79,7 +79,7 @@ impl ApplicationPorts {
         let socket = match inherited {
             Some(socket) => socket,
             // The socket must leave this runtime, or the main thread would still wake up for each connection.
-            None => health::listen(address)?.into_std()?,
+            None => listener::listen(address)?.into_std()?,
         };
         Ok(ApplicationPort { socket, kind, stop: self.stop_request(kind).subscribe(), ports: self.clone() })
     }

@@ -8,8 +8,8 @@ use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole, PeerCon
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
 use jiff::Timestamp;
 
-use super::conn_limit::EvictionCounts;
 use super::nats_metrics::format_labels;
+use crate::listener::EvictionCounts;
 use crate::node::{NodeStatus, ReconcileStatsByStep};
 
 /// Media type of the Prometheus text format.

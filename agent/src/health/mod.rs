@@ -4,29 +4,20 @@
 //! The checks themselves are evaluated in `reconciler::checks`. [`fanout`] collects the reports of all agents, and
 //! [`notifier`] sends notifications and heartbeats without using the share or NATS.
 
-mod accept;
 mod caller;
 mod client_certificate;
-mod conn_limit;
 pub mod fanout;
 mod forest_cache;
 mod forest_state;
-pub mod member_tls;
 pub mod metrics;
 mod nats_metrics;
 pub mod notifier;
 mod report;
 mod report_cache;
 mod server;
-mod timeout;
-mod tls;
 
-pub use accept::{AcceptedConnection, ConnectionTasks, listen, serve_plain_connection};
-pub use conn_limit::{ConnActivity, ConnLimits, DESIRED_DESCRIPTOR_LIMIT, EvictionCounts};
 pub use report::{HttpCallerTrustLevel, build_report, full_report, redact_peer_report};
 pub use server::{router, serve};
-pub use timeout::ConnTimeouts;
-pub use tls::TlsAcceptorCache;
 
 #[cfg(test)]
 pub(crate) use report::tests::{healthy_node_status as test_node_status, status_with_spec};

@@ -36,15 +36,13 @@ use tokio::sync::Semaphore;
 use crate::agent_client::{ForestHealthSource, NodeHealth};
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::health::accept::{HealthListenerLimits, accept, listen};
 use crate::health::caller::HttpCaller;
-use crate::health::conn_limit::EvictionCounts;
 use crate::health::forest_cache::ForestHealthCache;
 use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::metrics::{self, render_metrics};
 use crate::health::report_cache::HealthReportCache;
-use crate::health::tls::TlsAcceptorCache;
 use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, redact_peer_report};
+use crate::listener::{EvictionCounts, HealthListenerLimits, TlsAcceptorCache, accept, listen};
 use crate::node::NodeStatus;
 
 /// State shared by the health server's request handlers.

@@ -27,7 +27,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
 use crate::application_ports::ApplicationPort;
-use crate::health::{AcceptedConnection, ConnActivity};
+use crate::listener::{AcceptedConnection, ConnActivity};
 
 /// Maximum time from accepting a connection to the end of its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

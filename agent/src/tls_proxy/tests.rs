@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpSocket};
 
 use super::*;
 use crate::application_ports::{ApplicationPortKind, ApplicationPorts, SocketDisposal};
-use crate::health::ConnLimits;
+use crate::listener::ConnLimits;
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);

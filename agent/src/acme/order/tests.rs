@@ -37,7 +37,7 @@ struct FakeCa {
 impl FakeCa {
     /// Starts a CA whose requests fail in the order of `failures`, and returns a goal that names it.
     fn start(failures: impl Into<VecDeque<PlannedFailure>>) -> AcmeGoal {
-        let listener = crate::health::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let listener = crate::listener::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let spec = AcmeSpec { directory: Some(format!("{url}/directory")), roots: None };
 

@@ -50,7 +50,7 @@ use super::installed_config;
 use super::watchdog::wait_for;
 use crate::application_ports::{ApplicationPort, ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
-use crate::health::{self, AcceptedConnection, ConnTimeouts};
+use crate::listener::{self, AcceptedConnection, ConnTimeouts};
 use crate::node::nimsforest::startup::parse_go_listen_address;
 use crate::node::nimsforest::webhooks::{StoredWebhookFaults, WebhookHandle};
 use crate::node::{NodeStatus, ObservedNodeState};
@@ -273,7 +273,7 @@ impl WebhookService {
 
 /// Serves one connection. The HTTP server itself refuses a request whose head is too large, and then ends the connection.
 async fn serve_connection(connection: AcceptedConnection, app: Router, handle: WebhookHandle) {
-    let failure = health::serve_plain_connection(connection, app, TIMEOUTS).await;
+    let failure = listener::serve_plain_connection(connection, app, TIMEOUTS).await;
     if failure.is_some_and(|err| err.is_parse_too_large()) {
         handle.record_response(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, None);
     }

@@ -15,7 +15,7 @@ use rustls::{ClientConnection, StreamOwned};
 use serde::de::DeserializeOwned;
 
 use crate::config::AgentSettings;
-use crate::health::member_tls;
+use crate::listener::member_tls;
 use crate::node::AcceptedDocument;
 use crate::share::RegistryCache;
 

@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 
 use super::BuiltInShare;
 use super::directory::{self, HostedDirectory};
-use crate::health::member_tls::{MemberConnectionHandler, MemberStream};
+use crate::listener::member_tls::{MemberConnectionHandler, MemberStream};
 use crate::node::AcceptedDocument;
 use crate::share::cache::read_cached_record;
 use crate::share::document::own_copy::removal_document;

@@ -43,7 +43,7 @@ impl Receiver {
             StatusCode::OK
         };
 
-        let listener = crate::health::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let listener = crate::listener::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap()).into();
         tokio::spawn(axum::serve(listener, Router::new().route("/", post(receive))).into_future());
         Self { url, accepted }
@@ -65,7 +65,7 @@ impl Receiver {
             (StatusCode::OK, Json(json!({"ok": true})))
         };
 
-        let listener = crate::health::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let listener = crate::listener::listen((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let url = format!("http://{}/bot1:canary/sendMessage?chat_id={chat}", listener.local_addr().unwrap());
         tokio::spawn(axum::serve(listener, Router::new().fallback(receive)).into_future());
         Self { url: url.into(), accepted }

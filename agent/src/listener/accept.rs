@@ -38,7 +38,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Connection limits and timeouts of the health endpoint's HTTP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct HealthListenerLimits {
+pub struct HealthListenerLimits {
     connections: ConnLimits,
     timeouts: ConnTimeouts,
 }
@@ -54,7 +54,7 @@ impl HealthListenerLimits {
     }
 
     /// Returns the health port's connection limits for this process's file descriptor limit.
-    pub(super) fn for_process() -> Self {
+    pub fn for_process() -> Self {
         Self::for_descriptor_limit(descriptor_limit())
     }
 }
@@ -93,7 +93,7 @@ pub async fn serve_plain_connection(
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.
-pub(super) async fn accept(
+pub async fn accept(
     listener: TcpListener,
     app: Router,
     tls: impl Into<Option<TlsAcceptorCache>>,

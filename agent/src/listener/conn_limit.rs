@@ -101,11 +101,11 @@ pub(super) struct Eviction<K> {
 
 /// The number of connections that one port has evicted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct PortEvictions {
+pub struct PortEvictions {
     /// Those without a request.
-    pub(super) idle: u64,
+    pub idle: u64,
     /// Those that were waiting for a response.
-    pub(super) busy: u64,
+    pub busy: u64,
 }
 
 /// The evictions of all ports since the agent started, by port number. Clones share the state.
@@ -118,7 +118,7 @@ impl EvictionCounts {
         change(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(port).or_default());
     }
 
-    pub(super) fn by_port(&self) -> BTreeMap<u16, PortEvictions> {
+    pub fn by_port(&self) -> BTreeMap<u16, PortEvictions> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

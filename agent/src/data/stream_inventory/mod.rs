@@ -5,9 +5,14 @@ mod backlogs;
 mod backup_search;
 mod gather;
 mod history;
+mod ingress;
+mod listing;
 mod monitor;
+mod observer;
+mod reports;
 mod selections;
 mod sequence_comparison;
+mod server_reader;
 pub(crate) mod stalled_origins;
 mod suspect_leaders;
 

@@ -1,0 +1,129 @@
+//! Asks the meta leader which streams and consumers exist.
+//!
+//! `STREAM.LIST` and `CONSUMER.LIST` are not used: while a node is dead, each takes four seconds and adds only the names
+//! under `missing`, which `STREAM.NAMES` and `CONSUMER.NAMES` return at once (measured with 2.12.8 and 2.15.1).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use forest_core::streams::{AssignedStreams, StreamServerResponses};
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsApiErrorKind, NatsResult};
+use futures::future::{join_all, try_join_all};
+use serde_json::Value;
+use tokio::time::timeout;
+
+use super::gather::{PHASE_TIMEOUT, StreamInventoryGatherer, timed_out};
+
+/// Timeout for counting the consumers, after which they are listed.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Number of `CONSUMER.NAMES` requests that are in flight at once.
+pub(super) const MAX_CONCURRENT_LISTINGS: usize = 32;
+
+impl StreamInventoryGatherer {
+    /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
+    pub(super) async fn list_streams(&self) -> NatsResult<(NatsClient, Vec<String>)> {
+        let nats = self.connect().await?;
+        let names = nats.stream_names().await?;
+        Ok((nats, names))
+    }
+
+    /// Returns whether `responses` are known to have every consumer of the `streams`, which saves one listing per stream.
+    pub(super) async fn runs_all_consumers(
+        &self,
+        nats: &NatsClient,
+        streams: &[String],
+        responses: &StreamServerResponses,
+    ) -> bool {
+        // One batch of listings takes less time than this check.
+        if streams.len() <= MAX_CONCURRENT_LISTINGS {
+            return false;
+        }
+
+        let check = async {
+            for (account, running) in responses.count_consumers(streams)? {
+                let nats = nats.in_account(&account).await.ok()?;
+                // The meta leader also counts a consumer that failed to load (measured with 2.12.8 and 2.15.1).
+                if nats.jetstream_request("INFO", &Value::Null).await.ok()?["consumers"] != running {
+                    return None;
+                }
+            }
+
+            // A consumer that a client has just deleted could make up for a missing one in those counts.
+            let reader = self.connect_reader().await.ok()?;
+            let peers = self.context.observed.borrow().share.peers();
+            let mut checks = vec![reader.check_assignments(None)];
+            for peer in &peers.peers {
+                checks.push(reader.check_assignments(Some(peer)));
+            }
+            let results = try_join_all(checks).await.ok()?;
+            Some(results.iter().all(|details| details.errors.is_empty()))
+        };
+
+        timeout(COUNT_TIMEOUT, check).await == Ok(Some(true))
+    }
+}
+
+pub(super) fn without_consumers(streams: Vec<String>) -> AssignedStreams {
+    AssignedStreams::Listed(streams.into_iter().map(|name| (name, Vec::new())).collect())
+}
+
+/// Lists the consumers of all streams, because even a running server omits a consumer that it failed to load. An error
+/// or a timeout keeps all stream names and the consumer names that have arrived.
+pub(super) async fn list_consumers(
+    nats: &NatsClient,
+    mut streams: Vec<String>,
+    responses: &StreamServerResponses,
+) -> AssignedStreams {
+    responses.sort_doubtful_first(&mut streams);
+    let mut consumers: BTreeMap<String, Vec<String>> =
+        streams.iter().map(|name| (name.clone(), Vec::new())).collect();
+
+    let started_at = Instant::now();
+    let mut error = None;
+    let mut not_found = BTreeSet::new();
+    for batch in streams.chunks(MAX_CONCURRENT_LISTINGS) {
+        let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
+        if remaining.is_zero() {
+            error = Some(timed_out());
+            break;
+        }
+
+        let listings: Vec<_> =
+            batch.iter().map(|stream| timeout(remaining, consumer_names(nats, stream))).collect();
+        for (stream, result) in batch.iter().zip(join_all(listings).await) {
+            match result.unwrap_or_else(|_| Err(timed_out())) {
+                Ok(Some(names)) => {
+                    consumers.insert(stream.clone(), names);
+                }
+                Ok(None) => {
+                    not_found.insert(stream);
+                }
+                Err(err) => error = Some(err),
+            }
+        }
+    }
+
+    // The meta leader also denies knowing a stream that a server has failed to load, but keeps listing its name.
+    if !not_found.is_empty() {
+        let remaining = PHASE_TIMEOUT.saturating_sub(started_at.elapsed());
+        match timeout(remaining, nats.stream_names()).await.unwrap_or_else(|_| Err(timed_out())) {
+            Ok(listed) => consumers.retain(|name, _| !not_found.contains(name) || listed.contains(name)),
+            Err(err) => error = Some(err),
+        }
+    }
+
+    match error {
+        Some(err) => AssignedStreams::PartlyListed(consumers, err.cause.to_string()),
+        None => AssignedStreams::Listed(consumers),
+    }
+}
+
+/// Returns the names of a stream's consumers, or `None` if the stream has just been deleted or has failed to load.
+async fn consumer_names(nats: &NatsClient, stream: &str) -> NatsResult<Option<Vec<String>>> {
+    let (nats, name) = nats.resolve(stream).await?;
+    match nats.fetch_all_pages(&format!("CONSUMER.NAMES.{name}")).await {
+        Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}

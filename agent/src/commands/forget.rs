@@ -41,8 +41,8 @@ use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
+use crate::nimsforest::client_port::is_greeting;
 use crate::servers::engine::EngineProperties;
-use crate::servers::engine::nimsforest::client_port::is_greeting;
 use crate::share::{ClusterRecordStore, ShareClient};
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 

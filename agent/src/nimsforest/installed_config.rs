@@ -5,9 +5,9 @@ use std::sync::Arc;
 use forest_host::supervisor::ChildCommand;
 
 use crate::config::AgentSettings;
+use crate::nimsforest::forest_yaml::read_forest_yaml;
 use crate::node::ObservedShare;
 use crate::servers::engine::launch_options;
-use crate::servers::engine::nimsforest::forest_yaml::read_forest_yaml;
 
 /// Returns the text of the file, which is empty if there is none. Returns
 /// `None` if it cannot be read.

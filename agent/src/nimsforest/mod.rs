@@ -1,6 +1,6 @@
-//! Support for NimsForest as the engine. [`crate::servers::engine::nimsforest`] starts the program and reads its log.
-//! [`probe`] and [`run_tracking`] update its state in [`crate::node::nimsforest`]. [`proxy`] and [`webhooks`] carry its
-//! traffic.
+//! Support for NimsForest as the engine. [`probe`] and [`run_tracking`] observe it, and [`proxy`] and [`webhooks`] carry its
+//! traffic. Only the parts that lower layers need are elsewhere: its command line, ports and log in
+//! [`crate::servers::engine::nimsforest`], and its observed state in [`crate::node::nimsforest`].
 //!
 //! The rest is failover. The [`controller`] chooses the node that runs NimsForest and prepares its start.
 //!
@@ -19,9 +19,11 @@
 //! Its events stay in a [`queue`] until it has finished them, which only its `internals` show. A [`planned_stop`] waits for
 //! that.
 
+pub mod client_port;
 pub mod controller;
 mod down_nodes;
 pub(crate) mod fence;
+pub mod forest_yaml;
 mod installed_config;
 mod internals;
 mod leader_announcement;

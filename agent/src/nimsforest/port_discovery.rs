@@ -12,9 +12,9 @@ use super::fence::nimsforest_pid;
 use super::watchdog::wait_for;
 use crate::config::AgentSettings;
 use crate::membership::client_gate::varz_once_listening;
+use crate::nimsforest::client_port;
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{ClientProxyTarget, ObservedNodeState};
-use crate::servers::engine::nimsforest::client_port;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -6,7 +6,7 @@ use super::completion::{CompletionTracker, WorkStatus};
 use super::stacks::DispatcherState;
 use super::wiring::{MAX_BATCH_SIZE, Reach, Wiring};
 use super::*;
-use crate::servers::engine::nimsforest::forest_yaml::ForestYaml;
+use crate::nimsforest::forest_yaml::ForestYaml;
 
 const IDLE: &str = include_str!("recordings/idle.txt");
 const CHAT: &str = include_str!("recordings/chat.txt");

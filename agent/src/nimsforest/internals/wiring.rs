@@ -7,7 +7,7 @@ use forest_core::nats::subjects::subjects_overlap;
 use forest_core::streams::BUILT_IN_SUBJECTS;
 
 use super::HandlerKind;
-use crate::servers::engine::nimsforest::forest_yaml::ForestYaml;
+use crate::nimsforest::forest_yaml::ForestYaml;
 
 /// Number of events that a tree gets at once, unless they cause calls to outside services.
 pub(in crate::nimsforest) const MAX_BATCH_SIZE: usize = 32;

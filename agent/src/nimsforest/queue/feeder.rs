@@ -20,12 +20,12 @@ use super::conversion;
 use super::tree::TreeFeeder;
 use super::upkeep::QueueUpkeep;
 use crate::context::NodeContext;
+use crate::nimsforest::forest_yaml::ForestYaml;
 use crate::nimsforest::installed_config;
 use crate::nimsforest::internals::Sampler;
 use crate::nimsforest::internals::wiring::Wiring;
 use crate::nimsforest::streams::{self, RIVER};
 use crate::node::nimsforest::queue::EventQueueHandle;
-use crate::servers::engine::nimsforest::forest_yaml::ForestYaml;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);

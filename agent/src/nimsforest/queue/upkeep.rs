@@ -10,9 +10,9 @@ use serde_json::json;
 
 use super::store::EventStore;
 use super::{EVENT_SUBJECTS, PARKED_PREFIX, QUEUED_PREFIX};
+use crate::nimsforest::forest_yaml::{ForestYaml, watched_subjects};
 use crate::nimsforest::streams::{RIVER, request};
 use crate::node::nimsforest::queue::{EventQueueHandle, QueueContents};
-use crate::servers::engine::nimsforest::forest_yaml::{ForestYaml, watched_subjects};
 
 /// The age at which NimsForest's own configuration of `RIVER` deletes any event.
 const UNWATCHED_EVENT_TTL: SignedDuration = SignedDuration::from_hours(24);

@@ -51,10 +51,10 @@ use super::watchdog::wait_for;
 use crate::application_ports::{ApplicationPort, ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
 use crate::listener::{self, AcceptedConnection, ConnTimeouts};
+use crate::nimsforest::forest_yaml::DEFAULT_CONFIG_PATHS;
 use crate::node::nimsforest::startup::parse_go_listen_address;
 use crate::node::nimsforest::webhooks::{StoredWebhookFaults, WebhookHandle};
 use crate::node::{NodeStatus, ObservedNodeState};
-use crate::servers::engine::nimsforest::forest_yaml::DEFAULT_CONFIG_PATHS;
 use crate::servers::engine::{EngineProperties, launch_options};
 use crate::tls_proxy;
 

@@ -13,8 +13,8 @@ use forest_jetstream::liveness::{self, PortProbeResult};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 
 use super::store_load::StoreLoadMonitor;
+use crate::nimsforest::client_port;
 use crate::node::EngineProbeResult;
-use crate::servers::engine::nimsforest::client_port;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineProbeAddresses {

@@ -34,6 +34,7 @@ use crate::host::blocking::run_blocking;
 use crate::host::state_file::StateFileKind;
 use crate::membership::inputs::route_addresses;
 use crate::membership::route_mesh::RouteMesh;
+use crate::nimsforest::client_port;
 use crate::node::{
     ChildProcessName, DesiredRunSender, NodeAddresses, ObservedChildProcess, ObservedEngine,
     ObservedNodeState, ObservedShare, ObservedStateUpdate,
@@ -44,7 +45,6 @@ use crate::reconciler::steps::{
 use crate::servers::engine::diagnose::quote_log_line;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server::NatsServerEngine;
-use crate::servers::engine::nimsforest::client_port;
 use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::engine::server_options::LoadedServerOptionsFile;
 use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};

@@ -5,8 +5,6 @@
 //! from the last successful read. It lists this node under the address that NimsForest takes as its own, and omits
 //! entries that would crash NimsForest.
 
-pub mod client_port;
-pub mod forest_yaml;
 pub mod log_patterns;
 pub mod random_port;
 pub mod standby;

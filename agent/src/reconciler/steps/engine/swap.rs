@@ -22,6 +22,7 @@ use super::EngineReconcileStep;
 use super::action::EngineProcessAction;
 use super::desired::EngineRunSpec;
 use crate::host::blocking::run_blocking;
+use crate::nimsforest::forest_yaml::{ForestYaml, watched_subjects};
 use crate::nimsforest::plan::single_replica_on;
 use crate::nimsforest::queue::conversion;
 use crate::nimsforest::streams;
@@ -31,7 +32,6 @@ use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::reconciler::steps::ReconcileDecision;
 use crate::servers::engine::files;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
-use crate::servers::engine::nimsforest::forest_yaml::{ForestYaml, watched_subjects};
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not

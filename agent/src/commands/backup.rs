@@ -30,7 +30,7 @@ use crate::config::AgentSettings;
 use crate::data::backup::create::{BackupDestination, BackupMode, BackupRequest};
 use crate::data::backup::source::{EncryptedSnapshots, FileOpener};
 use crate::data::backup::{
-    data, interrupted_fault, open_bucket_repository, open_share_repository, open_target,
+    interrupted_fault, open_bucket_repository, open_share_repository, open_target, server_access,
 };
 use crate::data::schedule::record_manual_backup;
 use crate::host::node_key;
@@ -155,7 +155,10 @@ pub(super) fn plan_restore(
         let open_file = file_opener(repository.as_ref(), caller);
         let records = EncryptedSnapshots::new(snapshots, open_file).read_records()?;
         let nats = connect(settings, Reason::RestoreRefused).await?;
-        Ok(data::prepare_restore(settings, &nats, &records, *overwrite, *resume).await?.plan().clone())
+        Ok(server_access::prepare_restore(settings, &nats, &records, *overwrite, *resume)
+            .await?
+            .plan()
+            .clone())
     })
 }
 
@@ -176,8 +179,11 @@ pub(super) fn restore(
         let nats = until_cancelled(cancel, connect(settings, Reason::RestoreRefused)).await?;
         let restore = {
             let records = source.read_records()?;
-            until_cancelled(cancel, data::prepare_restore(settings, &nats, &records, *overwrite, *resume))
-                .await?
+            until_cancelled(
+                cancel,
+                server_access::prepare_restore(settings, &nats, &records, *overwrite, *resume),
+            )
+            .await?
         };
         let replaced = restore.replaced_streams();
         if let Some(name) = replaced.iter().find(|name| !request.confirmed_replacements.contains(name)) {
@@ -316,7 +322,8 @@ pub(super) fn verify_snapshots(
         }
     }
 
-    let verify = data::verify_snapshots(server_binary, scratch_dir, &records, source, &send_progress);
+    let verify =
+        server_access::verify_snapshots(server_binary, scratch_dir, &records, source, &send_progress);
     results.extend(run_cancellable(&caller.cancel, verify)?);
     Ok(results)
 }

@@ -359,7 +359,8 @@ impl From<forest_host::atomic_file::FileError> for AgentCliCommandError {
 
 /// Connects to the node's own server with a client that reaches every account, or fails with `reason`.
 async fn connect(settings: &AgentSettings, reason: Reason) -> Result<NatsClient, Fault> {
-    crate::data::backup::data::connect(settings, crate::share::account_logins(settings), reason).await
+    crate::data::backup::server_access::connect(settings, crate::share::account_logins(settings), reason)
+        .await
 }
 
 /// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.

@@ -22,7 +22,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::sink::{EncryptedSnapshotSink, FileCreator, SnapshotTarget, write_whole_file};
-use super::{data, interrupted_fault, open_target};
+use super::{interrupted_fault, open_target, server_access};
 use crate::config::AgentSettings;
 use crate::servers::engine::nimsforest::stream_names::{
     HELD, HUMUS, LEASE_STREAM, RIVER, SOIL, WEBHOOK_STREAM,
@@ -160,7 +160,7 @@ impl BackupRequest<'_> {
         let started_at = Timestamp::now();
         let recipients = self.document.content().backup_recipients()?;
 
-        let nats = data::connect(self.settings, self.logins.clone(), Reason::SnapshotFailed).await?;
+        let nats = server_access::connect(self.settings, self.logins.clone(), Reason::SnapshotFailed).await?;
         let groups = self.select_streams(&nats).await?;
         let mut failed = self.find_missing_streams(&groups);
         let document = self.write_document(&id.document_path(), create_file)?;

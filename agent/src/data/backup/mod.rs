@@ -2,8 +2,8 @@
 //! encrypted files of a repository ([`forest_core::backup`]). No backup runs in the daemon.
 
 pub mod create;
-pub mod data;
 pub mod pipeline;
+pub mod server_access;
 mod sink;
 pub mod source;
 pub mod temp_server;

@@ -7,13 +7,13 @@ use clap::Subcommand;
 use forest_basics::reason::Reason;
 use forest_basics::secret::{BYTE_ORDER_MARK, Secret, find_stray_character};
 use forest_basics::suggest::closest_match;
-use forest_basics::yaml::ConfigError;
 use forest_basics::yaml::raw::YamlNode;
+use forest_basics::yaml::{ConfigError, edit};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::config::{self, CONFIG_KEYS, CliConfig, edit, is_secret, legacy, locate_config};
+use crate::config::{self, CONFIG_KEYS, CliConfig, is_secret, legacy, locate_config};
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;

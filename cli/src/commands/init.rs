@@ -6,12 +6,10 @@ use clap::{Args, ValueEnum};
 use forest_basics::platform;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_basics::yaml::raw;
+use forest_basics::yaml::{edit, raw};
 
 use super::config::{ConfigPathOutput, absolute_path, prompt_for_value};
-use crate::config::{
-    self, CliConfig, edit, load_api_token, load_machine_config, locate_config, operator_key,
-};
+use crate::config::{self, CliConfig, load_api_token, load_machine_config, locate_config, operator_key};
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::OPERATOR_KEY_VARIABLE;

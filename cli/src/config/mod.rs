@@ -3,7 +3,6 @@
 //! `${NAME}` refers to an environment variable intended for morpheus. It is expanded only when the value is used, so an
 //! unset variable does not fail a command that does not need it.
 
-pub mod edit;
 mod expand;
 mod find;
 mod keys;

@@ -6,11 +6,12 @@ use std::time::Duration;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::wait::Poller;
+use forest_basics::yaml::edit;
 use forest_core::keys::{InvalidOperatorKey, OperatorKey};
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 
 use super::expand::decode;
-use super::{edit, load_with, locate_config, read_config_file, with_root};
+use super::{load_with, locate_config, read_config_file, with_root};
 use crate::error::{CliError, format_error_chain};
 use crate::host::atomic_file;
 use crate::host::environment::{EnvironmentVariables, OPERATOR_KEY_VARIABLE};

@@ -1,6 +1,6 @@
 use std::path::Path;
 
-use forest_basics::yaml::raw;
+use forest_basics::yaml::{edit, raw};
 use proptest::prelude::*;
 
 use super::*;
@@ -117,26 +117,6 @@ fn config_listing_shows_values_but_masks_passwords_and_tokens() {
         ("secrets.hetzner_api_token", "******** (from ${TOKEN})"),
     ];
     assert_eq!(actual, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
-}
-
-#[test]
-fn setting_a_config_value_preserves_the_rest_of_the_yaml_file() {
-    let text =
-        "# mine\nmachine:\n  provider: hetzner # for now\n  hetzner: { image: debian-12, location: fsn1 }\n";
-    let set = |name, value| edit::set(text, name, value).unwrap();
-    assert_eq!(set("machine.provider", "local"), text.replace("provider: hetzner", "provider: \"local\""));
-    assert_eq!(set("machine.hetzner.image", "debian-13"), text.replace("debian-12", "\"debian-13\""));
-    let added = set("machine.ssh.key_name", "me");
-    assert_eq!(added, text.replace("machine:\n", "machine:\n  ssh:\n    key_name: \"me\"\n"));
-    assert_eq!(set("engine.kind", "nimsforest"), format!("{text}engine:\n  kind: \"nimsforest\"\n"));
-    assert_eq!(edit::set("secrets:\na: b\n", "secrets.key", "x").unwrap(), "secrets:\n  key: \"x\"\na: b\n");
-    assert_eq!(edit::set("", "engine.kind", "x").unwrap(), "engine:\n  kind: \"x\"\n");
-}
-
-#[test]
-fn config_edit_is_refused_for_invalid_yaml_or_a_new_section_in_an_inline_map() {
-    assert_eq!(edit::set("machine: { provider: local }\n", "machine.ssh.key_name", "x"), None);
-    assert_eq!(edit::set("machine: [\n", "machine.provider", "x"), None);
 }
 
 proptest! {

@@ -9,6 +9,7 @@
 //! the file's path is added.
 
 mod decode;
+pub mod edit;
 mod error;
 mod field;
 mod plain_numbers;

@@ -3,8 +3,8 @@
 //! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
 //! module does not understand is therefore rejected rather than corrupted.
 
-use forest_basics::yaml::YamlLineAndColumn;
-use forest_basics::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
+use super::YamlLineAndColumn;
+use super::raw::{self, YamlKey, YamlNode, YamlValue};
 
 /// Returns the YAML text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
@@ -127,4 +127,31 @@ fn empty_key<'a>(root: &'a YamlNode, path: &[&str]) -> Option<&'a YamlKey> {
 /// Returns the zero-based line and column of `position`.
 fn zero_based(position: YamlLineAndColumn) -> Option<(usize, usize)> {
     Some((usize::try_from(position.line - 1).ok()?, usize::try_from(position.column - 1).ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn setting_a_config_value_preserves_the_rest_of_the_yaml_file() {
+        let text = "# mine\nmachine:\n  provider: hetzner # for now\n  hetzner: { image: debian-12, location: fsn1 }\n";
+        let with = |name, value| set(text, name, value).unwrap();
+        assert_eq!(
+            with("machine.provider", "local"),
+            text.replace("provider: hetzner", "provider: \"local\"")
+        );
+        assert_eq!(with("machine.hetzner.image", "debian-13"), text.replace("debian-12", "\"debian-13\""));
+        let added = with("machine.ssh.key_name", "me");
+        assert_eq!(added, text.replace("machine:\n", "machine:\n  ssh:\n    key_name: \"me\"\n"));
+        assert_eq!(with("engine.kind", "nimsforest"), format!("{text}engine:\n  kind: \"nimsforest\"\n"));
+        assert_eq!(set("secrets:\na: b\n", "secrets.key", "x").unwrap(), "secrets:\n  key: \"x\"\na: b\n");
+        assert_eq!(set("", "engine.kind", "x").unwrap(), "engine:\n  kind: \"x\"\n");
+    }
+
+    #[test]
+    fn config_edit_is_refused_for_invalid_yaml_or_a_new_section_in_an_inline_map() {
+        assert_eq!(set("machine: { provider: local }\n", "machine.ssh.key_name", "x"), None);
+        assert_eq!(set("machine: [\n", "machine.provider", "x"), None);
+    }
 }

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use forest_basics::reason::Reason;
+use forest_basics::yaml::{self, edit};
 use forest_core::output::PinOutput;
 use forest_core::signed_document::OperatorPins;
 use forest_host::atomic_file;
@@ -78,8 +79,7 @@ async fn apply(
     atomic_file::create_trusted_dir(&settings.state_dir)?;
     let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
 
-    let text =
-        forest_basics::yaml::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
+    let text = yaml::load(config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
     let edited = with_pins(&text, config, pins).ok_or_else(|| {
         let error =
             format!("failed to edit {}, because its top level is not in block style", config.display());
@@ -98,19 +98,7 @@ async fn apply(
 /// Returns the text of agent.yaml with another `operator` section. Returns `None` unless all other settings stay the
 /// same.
 fn with_pins(text: &str, path: &Path, pins: &OperatorPins) -> Option<String> {
-    let mut is_in_section = false;
-    let mut edited = String::new();
-    for line in text.lines() {
-        let is_comment = line.starts_with('#') || line.trim().is_empty();
-        if !is_comment && !line.starts_with(' ') {
-            is_in_section = line.starts_with("operator:");
-        }
-        if is_comment || !is_in_section {
-            edited.push_str(line);
-            edited.push('\n');
-        }
-    }
-    edited.push_str(&pins.to_section().to_yaml_line().ok()?);
+    let edited = edit::remove_section(text, "operator")? + pins.to_section().to_yaml_line().ok()?.as_str();
 
     let expected = AgentSettings { operator: pins.clone(), ..AgentSettings::parse(text, path).ok()? };
     if AgentSettings::parse(&edited, path).ok()? != expected {

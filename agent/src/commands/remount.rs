@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
+use forest_basics::yaml::{self, edit};
 use forest_core::output::RemountOutput;
 use forest_core::registry::Registry;
 use forest_core::rpc::Remount;
@@ -97,9 +98,9 @@ struct RemountShareCommand<'a> {
 impl RemountShareCommand<'_> {
     async fn run(&self, account: &Remount) -> Result<ShareSettings, AgentCliCommandError> {
         let password_file = self.password_file(&account.username)?;
-        let text = fs::read_to_string(self.config)
-            .map_err(|err| self.config_file_error("read", &err.to_string()))?;
-        let edited_yaml = rewrite_share_account(&text, account, &password_file);
+        let text = yaml::load(self.config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
+        let edited_yaml =
+            rewrite_share_account(&text, account, &password_file).ok_or_else(|| self.manual_edit_error())?;
         let new = self.verify_edited_config(&edited_yaml, account, &password_file)?;
 
         print_diagnostic(&format!("testing access to {} as user {}", account.source, account.username));
@@ -153,11 +154,7 @@ impl RemountShareCommand<'_> {
         };
         let new = parsed.share.take().filter(matches_account);
         let is_rest_unchanged = parsed == AgentSettings { share: None, ..self.settings.clone() };
-        new.filter(|_| is_rest_unchanged).ok_or_else(|| {
-            let message = "`share` is not in block style with one key per line; set source, username and \
-                 password_file manually";
-            self.config_file_error("edit", message)
-        })
+        new.filter(|_| is_rest_unchanged).ok_or_else(|| self.manual_edit_error())
     }
 
     /// Checks that the new share account gives access to a registry that contains this forest. Uses a temporary
@@ -206,11 +203,12 @@ impl RemountShareCommand<'_> {
         Ok(())
     }
 
-    fn config_file_error(&self, operation: &str, message: &str) -> AgentCliCommandError {
-        AgentCliCommandError::new(
-            Reason::NotSupported,
-            format!("failed to {operation} {}: {message}", self.config.display()),
-        )
+    fn manual_edit_error(&self) -> AgentCliCommandError {
+        let message = format!(
+            "failed to edit `share` in {}; set source, username and password_file manually",
+            self.config.display()
+        );
+        AgentCliCommandError::new(Reason::NotSupported, message)
     }
 }
 
@@ -237,33 +235,11 @@ async fn replace_mount(new: &ShareSettings) -> Result<(), AgentCliCommandError> 
     Err(AgentCliCommandError::new(Reason::ShareMountFailed, message))
 }
 
-/// Returns the text of `agent.yaml` with another account in `share`. Only block style, with one line per key, is
-/// rewritten.
-fn rewrite_share_account(text: &str, account: &Remount, password_file: &Path) -> String {
-    let password_file = password_file.display().to_string();
-    let values =
-        [("source:", &account.source), ("username:", &account.username), ("password_file:", &password_file)];
-    let has_password_file = text.lines().any(|line| line.trim_start().starts_with("password_file:"));
-
-    let mut in_share = false;
-    let mut lines = Vec::new();
-    for line in text.lines() {
-        if !line.starts_with([' ', '#']) && !line.trim().is_empty() {
-            in_share = line.trim_end() == "share:";
-        }
-        let (indent, key) = line.split_at(line.len() - line.trim_start().len());
-        let value = values.iter().find(|(name, _)| in_share && key.starts_with(name));
-        let Some((name, value)) = value else {
-            lines.push(line.to_owned());
-            continue;
-        };
-        lines.push(format!("{indent}{name} {value}"));
-        // The original omits `password_file` if it uses the default path.
-        if *name == "username:" && !has_password_file {
-            lines.push(format!("{indent}password_file: {password_file}"));
-        }
-    }
-    lines.join("\n") + "\n"
+/// Returns the text of `agent.yaml` with another account in `share`, or `None` if its style cannot be edited.
+fn rewrite_share_account(text: &str, account: &Remount, password_file: &Path) -> Option<String> {
+    let text = edit::set(text, "share.source", &account.source)?;
+    let text = edit::set(&text, "share.username", &account.username)?;
+    edit::set(&text, "share.password_file", password_file.to_str()?)
 }
 
 fn write_password(path: &Path, password: &Secret) -> Result<(), atomic_file::FileError> {
@@ -288,7 +264,8 @@ mod tests {
             username: "u1-sub2".into(),
             password: "s3cret".into(),
         };
-        let edited_yaml = rewrite_share_account(text, &account, Path::new("/etc/morpheus/u1-sub2.password"));
+        let edited_yaml =
+            rewrite_share_account(text, &account, Path::new("/etc/morpheus/u1-sub2.password")).unwrap();
         let old = AgentSettings::parse(text, Path::new("a")).unwrap();
         let new = AgentSettings::parse(&edited_yaml, Path::new("a")).unwrap();
         let share = new.share.clone().unwrap();
@@ -305,7 +282,8 @@ mod tests {
             &without_password_file,
             &account,
             Path::new("/etc/morpheus/u1-sub2.password"),
-        );
+        )
+        .unwrap();
         assert_eq!(AgentSettings::parse(&edited_yaml, Path::new("a")).unwrap().share.unwrap(), share);
     }
 }

@@ -13,6 +13,7 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
+use forest_basics::yaml::edit;
 use forest_core::health::{HealthReport, NimsforestRole};
 use forest_core::output::UpgradeOutput;
 use forest_core::rpc::Upgrade;
@@ -176,11 +177,23 @@ impl ServerBinary {
         }
     }
 
-    fn manual_edit_fault(self, config: &Path) -> Fault {
-        let section = match self {
+    /// Returns the binary's section in agent.yaml.
+    fn section(self) -> &'static str {
+        match self {
             Self::Engine => "engine",
             Self::Standby => "engine.server",
-        };
+        }
+    }
+
+    /// Returns the `text` of agent.yaml with another download for the binary, or `None` if its style cannot be edited.
+    fn set_download(self, text: &str, download: &BinaryDownloadUrlAndDigest) -> Option<String> {
+        let key = format!("{}.download", self.section());
+        let text = edit::set(text, &format!("{key}.url"), download.url.as_str())?;
+        edit::set(&text, &format!("{key}.sha256"), &download.sha256.to_string())
+    }
+
+    fn manual_edit_fault(self, config: &Path) -> Fault {
+        let section = self.section();
         let message = format!(
             "failed to update {section}.download in {}: it is missing, or cannot be edited automatically",
             config.display()
@@ -422,12 +435,10 @@ impl NodeBinariesUpgradeCommand<'_> {
 
         for (server, download) in ServerBinary::named_in(request) {
             let current = server.download_mut(&mut desired).ok_or_else(|| server.manual_edit_fault(path))?;
-            text = text
-                .replace(current.url.as_str(), download.url.as_str())
-                .replace(&current.sha256.to_string(), &download.sha256.to_string());
             current.clone_from(download);
+            text = server.set_download(&text, download).ok_or_else(|| server.manual_edit_fault(path))?;
 
-            // The text replacement must not change any other setting.
+            // The daemon must be able to load the result.
             if AgentSettings::parse(&text, path).ok().as_ref() != Some(&desired) {
                 return Err(server.manual_edit_fault(path).into());
             }

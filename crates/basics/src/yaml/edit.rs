@@ -1,127 +1,96 @@
-//! Sets one value in the text of a configuration file and preserves everything else, including comments.
+//! Edits the text of a configuration file and preserves everything else, including comments.
 //!
-//! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
+//! The parser's positions say where to edit, and a value that was set is parsed again. A file in a style that this
 //! module does not understand is therefore rejected rather than corrupted.
 
 use super::YamlLineAndColumn;
-use super::raw::{self, YamlKey, YamlNode, YamlValue};
+use super::raw::{self, YamlNode};
 
 /// Returns the YAML text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
+#[must_use]
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
     let root = raw::parse(text).ok();
-    let scalar = root.as_ref().and_then(|root| root.find(name)).filter(|node| node.text().is_some());
-    let edited = match scalar.and_then(|node| zero_based(node.position)) {
-        Some((line, column)) => replace_scalar(text, line, column, value)?,
-        None => insert_key(text, root.as_ref(), name, value)?,
-    };
+    // A double-quoted scalar has the same syntax in YAML and JSON.
+    let scalar = serde_json::Value::from(value).to_string();
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    match root.as_ref().and_then(|root| root.find(name)) {
+        Some(old) => replace_scalar(&mut lines, old, &scalar)?,
+        None => insert_key(&mut lines, root.as_ref(), name, &scalar)?,
+    }
 
-    let is_verified =
-        raw::parse(&edited).is_ok_and(|root| root.find(name).and_then(YamlNode::text) == Some(value));
-    if !is_verified {
+    let edited = lines.join("\n") + "\n";
+    if raw::parse(&edited).ok()?.find(name)?.text() != Some(value) {
         return None;
     }
     Some(edited)
 }
 
-/// Formats a double-quoted scalar, which has the same syntax in YAML and JSON.
-fn quoted(value: &str) -> String {
-    serde_json::Value::from(value).to_string()
-}
-
-fn replace_scalar(text: &str, line: usize, column: usize, value: &str) -> Option<String> {
-    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    let old = lines.get_mut(line)?;
-    let start = old.char_indices().nth(column)?.0;
-    let end = start + scalar_len(&old[start..]);
-    old.replace_range(start..end, &quoted(value));
-    Some(lines.join("\n") + "\n")
-}
-
-/// Returns the length in bytes of the YAML scalar at the start of `text`.
-fn scalar_len(text: &str) -> usize {
-    let mut chars = text.char_indices();
-    match chars.next() {
-        Some((_, quote @ ('"' | '\''))) => {
-            let mut escaped = false;
-            for (index, c) in chars {
-                if escaped {
-                    escaped = false;
-                } else if c == '\\' && quote == '"' {
-                    escaped = true;
-                } else if c == quote {
-                    return index + 1;
-                }
-            }
-            text.len()
-        }
-        _ => {
-            let end = [" #", ", ", ",", " }", "}"].iter().filter_map(|end| text.find(end)).min();
-            text[..end.unwrap_or(text.len())].trim_end().len()
+/// Returns the YAML text without the lines of the top-level key `name`, except for unindented comments. Returns `None` if
+/// it is not YAML. The caller must check the result, because other keys may share those lines.
+#[must_use]
+pub fn remove_section(text: &str, name: &str) -> Option<String> {
+    let root = raw::parse(text).ok()?;
+    let mut edited = String::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        let section = root.entries().iter().rfind(|(key, _)| key.position.line <= number);
+        if section.is_none_or(|(key, _)| key.name != name) || line.starts_with('#') || line.trim().is_empty()
+        {
+            edited.extend([line, "\n"]);
         }
     }
+    Some(edited)
 }
 
-/// Adds a new key and its value to the YAML text, under the deepest existing parent mapping. If that is in flow style, it
-/// must be the key's own parent.
-fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> Option<String> {
-    let parts: Vec<&str> = name.split('.').collect();
-    let mut depth = (1..parts.len())
-        .rev()
-        .find(|depth| root.is_some_and(|root| is_nonempty_mapping(root, &parts[..*depth])))
-        .unwrap_or(0);
-    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+fn replace_scalar(lines: &mut [String], old: &YamlNode, scalar: &str) -> Option<()> {
+    let (index, column) = zero_based(old.position)?;
+    let line = lines.get_mut(index)?;
+    let (before, source) = line.split_at(line.char_indices().nth(column)?.0);
+    *line = format!("{before}{scalar}{}", strip_scalar(source, old.text()?)?);
+    Some(())
+}
 
-    let is_section = depth + 1 < parts.len();
-    let empty_section = match root {
-        Some(root) if is_section => empty_key(root, &parts[..=depth]),
-        _ => None,
-    };
-    let (insert_line, indent) = match (empty_section, depth) {
-        (Some(key), _) => {
-            depth += 1;
-            zero_based(key.position).map(|(line, indent)| (line + 1, indent + 2))?
-        }
-        (None, 0) => (lines.len(), 0),
-        // New keys go before the mapping's first one.
-        (None, _) => zero_based(root?.find(&parts[..depth].join("."))?.entries().first()?.0.position)?,
-    };
+/// Returns the rest of `source`, which starts with a scalar whose value is `text`.
+fn strip_scalar<'a>(source: &'a str, text: &str) -> Option<&'a str> {
+    let Some(quote @ ('"' | '\'')) = source.chars().next() else { return source.strip_prefix(text) };
+    // Only the parser knows which quotes are escaped.
+    let mut splits = source.match_indices(quote).map(|(index, _)| source.split_at(index + 1));
+    let (_, rest) =
+        splits.find(|(scalar, _)| raw::parse(scalar).is_ok_and(|node| node.text() == Some(text)))?;
+    Some(rest)
+}
+
+/// Adds a new key under its deepest existing section. If that is in flow style, it must be the key's own parent.
+fn insert_key(lines: &mut Vec<String>, root: Option<&YamlNode>, name: &str, scalar: &str) -> Option<()> {
+    let mut missing = name;
+    let mut entries = root.map_or(&[][..], YamlNode::entries);
+    let mut index = lines.len();
+    let mut indent = 0;
+    while let Some((section, rest)) = missing.split_once('.')
+        && let Some((key, node)) = entries.iter().find(|(key, _)| key.name == section)
+    {
+        missing = rest;
+        entries = node.entries();
+        (index, indent) = match entries.first() {
+            Some((first, _)) => zero_based(first.position)?,
+            // The section's last key was deleted.
+            None => zero_based(key.position).map(|(index, indent)| (index + 1, indent + 2))?,
+        };
+    }
 
     // A mapping written as `{a: b}` gets the key on the same line.
-    if let ([key], Some(line)) = (&parts[depth..], lines.get_mut(insert_line))
+    if let Some(line) = lines.get_mut(index)
         && let Some((start, _)) = line.char_indices().nth(indent)
         && line[..start].trim_end().ends_with('{')
     {
-        line.insert_str(start, &format!("{key}: {}, ", quoted(value)));
-        return Some(lines.join("\n") + "\n");
+        line.insert_str(start, &format!("{missing}: {scalar}, "));
+        return Some(());
     }
 
-    let mut added = Vec::new();
-    for (level, part) in parts[depth..].iter().enumerate() {
-        let space = " ".repeat(indent + 2 * level);
-        let is_last = depth + level + 1 == parts.len();
-        added.push(if is_last {
-            format!("{space}{part}: {}", quoted(value))
-        } else {
-            format!("{space}{part}:")
-        });
-    }
-    lines.splice(insert_line..insert_line, added);
-    Some(lines.join("\n") + "\n")
-}
-
-fn is_nonempty_mapping(root: &YamlNode, path: &[&str]) -> bool {
-    root.find(&path.join(".")).is_some_and(|node| !node.entries().is_empty())
-}
-
-/// Returns the key at `path` if it has no value, as is the case after the last key of a section was deleted.
-fn empty_key<'a>(root: &'a YamlNode, path: &[&str]) -> Option<&'a YamlKey> {
-    let (name, parents) = path.split_last()?;
-    let parent = parents.iter().try_fold(root, |node, part| node.find(part))?;
-    let (key, value) = parent.entries().iter().find(|(key, _)| key.name == *name)?;
-    match value.kind {
-        YamlValue::Empty => Some(key),
-        _ => None,
-    }
+    let keys = missing.split('.').enumerate();
+    let added: Vec<_> =
+        keys.map(|(level, key)| format!("{}{key}:", " ".repeat(indent + 2 * level))).collect();
+    lines.insert(index.min(lines.len()), format!("{} {scalar}", added.join("\n")));
+    Some(())
 }
 
 /// Returns the zero-based line and column of `position`.
@@ -153,5 +122,25 @@ mod tests {
     fn config_edit_is_refused_for_invalid_yaml_or_a_new_section_in_an_inline_map() {
         assert_eq!(set("machine: { provider: local }\n", "machine.ssh.key_name", "x"), None);
         assert_eq!(set("machine: [\n", "machine.provider", "x"), None);
+    }
+
+    #[test]
+    fn scalar_is_replaced_whatever_its_quotes_and_punctuation_are() {
+        for old in ["https://a/b,c}#d", "007", "''", "'it''s'", r#""a \" # b""#, "é"] {
+            let edited = set(&format!("é: {old} # \"mine\"\nb: c\n"), "é", "new");
+            assert_eq!(edited.as_deref(), Some("é: \"new\" # \"mine\"\nb: c\n"), "{old}");
+        }
+    }
+
+    #[test]
+    fn key_is_added_to_an_inline_map() {
+        assert_eq!(set("a: {b: c}\n", "a.d", "e").unwrap(), "a: {d: \"e\", b: c}\n");
+    }
+
+    #[test]
+    fn removing_a_section_keeps_the_comments_and_the_other_sections() {
+        let text = "a: b\nlist:\n- 1\n# mine\n- 2\nc:\n  list: d\n";
+        assert_eq!(remove_section(text, "list").unwrap(), "a: b\n# mine\nc:\n  list: d\n");
+        assert_eq!(remove_section(text, "other").unwrap(), text);
     }
 }

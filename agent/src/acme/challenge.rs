@@ -44,7 +44,7 @@ pub(super) async fn serve(
 ) -> io::Result<Infallible> {
     let port = ports.open(ApplicationPortKind::Http, address)?;
     let app = router(move || goal::account_key(&observed.borrow()).cloned());
-    port.serve(|connection| listener::serve_plain_connection(connection, app.clone(), TIMEOUTS).map(drop))
+    port.serve(|connection| listener::serve_connection(connection, app.clone(), None, TIMEOUTS).map(drop))
         .await
 }
 

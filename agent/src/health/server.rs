@@ -27,7 +27,7 @@ use forest_core::output::{
 };
 use forest_core::status_page::widgets::MessageRenderer;
 use forest_core::status_page::{StatusPage, StatusPageServer};
-use futures::stream;
+use futures::{FutureExt as _, stream};
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
@@ -42,7 +42,10 @@ use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::metrics::{self, render_metrics};
 use crate::health::report_cache::HealthReportCache;
 use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, redact_peer_report};
-use crate::listener::{EvictionCounts, HealthListenerLimits, TlsAcceptorCache, accept, listen};
+use crate::listener::{
+    ConnLimits, ConnTimeouts, ConnectionTasks, EvictionCounts, TlsAcceptorCache, descriptor_limit, listen,
+    serve_connection,
+};
 use crate::node::NodeStatus;
 
 /// State shared by the health server's request handlers.
@@ -56,6 +59,8 @@ struct HealthHandlerState {
     evictions: EvictionCounts,
 }
 
+const TIMEOUTS: ConnTimeouts =
+    ConnTimeouts { request: Duration::from_secs(5), idle: Duration::from_secs(30) };
 /// Number of scrapes whose data may be in memory at once. It allows for a pair of Prometheus servers and a person.
 const MAX_CONCURRENT_SCRAPES: usize = 3;
 /// Time without a reconciler heartbeat after which `/livez` fails. An idle node has one at least every ten seconds.
@@ -74,8 +79,12 @@ pub async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache, evic
         match listen(address) {
             Ok(listener) => {
                 tracing::info!(url = %format_args!("http://{address}/health"), "serving the health endpoint");
+                let limits = ConnLimits::for_health_port(descriptor_limit());
+                let serve = move |connection| {
+                    serve_connection(connection, app.clone(), Some(tls.clone()), TIMEOUTS).map(drop)
+                };
                 // `accept` never returns, so its result has no value to match.
-                match accept(listener, app, tls, HealthListenerLimits::for_process(), evictions).await {}
+                match ConnectionTasks::new(limits, evictions).accept(&listener, serve).await {}
             }
             Err(err) => tracing::warn!(%address, %err, "failed to listen on the health port; retrying"),
         }

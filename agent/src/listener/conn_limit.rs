@@ -18,7 +18,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::accept::descriptor_limit;
+use rustix::process::{Resource, getrlimit};
 
 /// Time without a request after which a connection counts as idle. It allows for a TLS handshake over a slow link.
 const IDLE_THRESHOLD: Duration = Duration::from_secs(2);
@@ -27,6 +27,12 @@ const MAX_APPLICATION_CONNECTIONS: usize = 4096;
 /// The number of descriptors with which an application port can hold its maximum. A connection needs up to two, and a
 /// port may take an eighth of them.
 pub const DESIRED_DESCRIPTOR_LIMIT: u64 = 16 * MAX_APPLICATION_CONNECTIONS as u64;
+
+/// Returns the number of file descriptors that this process may open.
+pub fn descriptor_limit() -> u64 {
+    // `None` means unlimited.
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
 
 /// The limits on the open connections to one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,9 +43,10 @@ pub struct ConnLimits {
 }
 
 impl ConnLimits {
-    /// Returns the limits of the health port, if it has file descriptors for `affordable` connections.
-    pub fn for_health_port(affordable: u64) -> Self {
-        let affordable = usize::try_from(affordable).unwrap_or(usize::MAX);
+    /// Returns the limits of the health port, for a process that may open `descriptors` descriptors. At least half are
+    /// reserved for the engine, the share and the registry, however many clients request `/health`.
+    pub fn for_health_port(descriptors: u64) -> Self {
+        let affordable = usize::try_from(descriptors / 2).unwrap_or(usize::MAX);
         Self { max_total: affordable.clamp(1, 256), network_share: 1 }
     }
 
@@ -275,7 +282,7 @@ mod tests {
     proptest! {
         #[test]
         fn connection_flood_from_a_few_subnets_does_not_evict_another_subnets_connection(flood in prop::collection::vec((1u32..6, any::<bool>()), 0..200)) {
-            let mut port = PortModel::new(ConnLimits::for_health_port(16));
+            let mut port = PortModel::new(ConnLimits::for_health_port(32));
             let earlier = port.connect(SENDER);
             for (number, sends_request) in flood {
                 if sends_request { port.request(other_client(number)) } else { port.connect(other_client(number)) };

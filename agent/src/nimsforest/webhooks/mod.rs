@@ -273,7 +273,7 @@ impl WebhookService {
 
 /// Serves one connection. The HTTP server itself refuses a request whose head is too large, and then ends the connection.
 async fn serve_connection(connection: AcceptedConnection, app: Router, handle: WebhookHandle) {
-    let failure = listener::serve_plain_connection(connection, app, TIMEOUTS).await;
+    let failure = listener::serve_connection(connection, app, None, TIMEOUTS).await;
     if failure.is_some_and(|err| err.is_parse_too_large()) {
         handle.record_response(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, None);
     }

@@ -1,13 +1,18 @@
+use std::convert::Infallible;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use axum::routing::get;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
 use forest_core::keys::NodeKey;
+use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::*;
+use crate::listener::{ConnLimits, ConnectionTasks, EvictionCounts};
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,11 +40,15 @@ impl HealthPortTestServer {
         let address = listener.local_addr().unwrap();
         let app = Router::new()
             .route("/", get(async |ConnectInfo(from): ConnectInfo<SocketAddr>| from.to_string()));
-        let limits =
-            HealthListenerLimits { connections: ConnLimits { max_total, network_share: 1 }, timeouts };
         let tls = TlsAcceptorCache::new("n1".parse().unwrap(), move || key.borrow().clone());
         let evictions = EvictionCounts::default();
-        Self { address, task: tokio::spawn(accept(listener, app, tls, limits, evictions.clone())), evictions }
+        let mut connections =
+            ConnectionTasks::new(ConnLimits { max_total, network_share: 1 }, evictions.clone());
+        let serve = move |connection| {
+            serve_connection(connection, app.clone(), Some(tls.clone()), timeouts).map(drop)
+        };
+        let task = tokio::spawn(async move { connections.accept(&listener, serve).await });
+        Self { address, task, evictions }
     }
 
     async fn connect_from(&self, last_octet: u8) -> TcpStream {
@@ -176,8 +185,7 @@ async fn health_port_rejects_oversized_request_headers_and_http_2() {
 
 #[test]
 fn health_port_connection_limit_leaves_half_of_the_file_descriptors_free() {
-    let max_total_for =
-        |descriptors| HealthListenerLimits::for_descriptor_limit(descriptors).connections.max_total;
+    let max_total_for = |descriptors| ConnLimits::for_health_port(descriptors).max_total;
     assert_eq!([65_536, 1024, 256, 64, 0].map(max_total_for), [256, 256, 128, 32, 1]);
     assert_eq!(max_total_for(u64::MAX), 256);
 }

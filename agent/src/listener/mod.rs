@@ -5,11 +5,13 @@ mod accept;
 mod conn_limit;
 mod http;
 pub mod member_tls;
+mod relay;
 mod timeout;
 mod tls;
 
 pub use accept::{AcceptedConnection, ConnectionTasks, listen};
 pub use conn_limit::{ConnActivity, ConnLimits, DESIRED_DESCRIPTOR_LIMIT, EvictionCounts, descriptor_limit};
 pub use http::serve_connection;
+pub use relay::{RelayTimeouts, relay};
 pub use timeout::ConnTimeouts;
 pub use tls::TlsAcceptorCache;

@@ -19,15 +19,14 @@ use forest_host::own_thread::spawn_on_own_thread;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
 use crate::application_ports::ApplicationPort;
-use crate::listener::{AcceptedConnection, ConnActivity};
+use crate::listener::{AcceptedConnection, ConnActivity, RelayTimeouts, relay};
 
 /// Maximum time from accepting a connection to the end of its TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,8 +35,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time in which a connection passes no byte in either direction. It exceeds the minute for which many senders
 /// and proxies reuse a connection, because a request that meets the close would fail.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
-/// Size of the buffer for each direction, which is the most that a TLS record holds.
-const BUFFER_BYTES: usize = 16 << 10;
+const RELAY_TIMEOUTS: RelayTimeouts =
+    RelayTimeouts { idle: IDLE_TIMEOUT, write: Duration::MAX, half_close: Duration::MAX };
 
 /// The settings with which a TLS port serves new connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -132,7 +131,7 @@ impl ConnectionHandler {
 
         let target = SocketAddr::from((Ipv4Addr::LOCALHOST, self.config.target_port));
         let application = connect(target).await.inspect_err(|err| self.log_unreachable(target, err))?;
-        relay(client, application, activity).await
+        relay(client, application, RELAY_TIMEOUTS, Some(activity)).await
     }
 
     fn log_unreachable(&self, target: SocketAddr, err: &io::Error) {
@@ -147,63 +146,6 @@ async fn connect(target: SocketAddr) -> io::Result<TcpStream> {
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await??;
     stream.set_nodelay(true)?;
     Ok(stream)
-}
-
-/// Passes bytes both ways until both sides have finished, or until none has passed for [`IDLE_TIMEOUT`]. Whatever
-/// the protocol is, a client that has sent last counts as waiting for a response.
-async fn relay(
-    client: impl AsyncRead + AsyncWrite,
-    application: impl AsyncRead + AsyncWrite,
-    activity: &ConnActivity,
-) -> io::Result<()> {
-    let (mut from_client, mut to_client) = tokio::io::split(client);
-    let (mut from_application, mut to_application) = tokio::io::split(application);
-    let progress = Notify::new();
-    let record_request = || {
-        activity.record_request(Instant::now());
-        progress.notify_one();
-    };
-    let record_response = || {
-        activity.record_response(Instant::now());
-        progress.notify_one();
-    };
-
-    // An application may respond and close before it has read everything. An error in this direction therefore does not
-    // end the other one, as it would in `copy_bidirectional`.
-    let inbound = async {
-        let _ = copy(&mut from_client, &mut to_application, record_request).await;
-        let _ = to_application.shutdown().await;
-        Ok(())
-    };
-    let outbound = async {
-        copy(&mut from_application, &mut to_client, record_response).await?;
-        to_client.shutdown().await
-    };
-    let idle = async { while timeout(IDLE_TIMEOUT, progress.notified()).await.is_ok() {} };
-
-    tokio::select! {
-        result = futures::future::try_join(inbound, outbound) => result.map(drop),
-        () = idle => Err(io::ErrorKind::TimedOut.into()),
-    }
-}
-
-/// Copies until `reader` ends, and calls `record_progress` after each write.
-async fn copy(
-    reader: &mut (impl AsyncRead + Unpin),
-    writer: &mut (impl AsyncWrite + Unpin),
-    record_progress: impl Fn(),
-) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        let length = reader.read(&mut buffer).await?;
-        if length == 0 {
-            return Ok(());
-        }
-
-        writer.write_all(&buffer[..length]).await?;
-        writer.flush().await?;
-        record_progress();
-    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use forest_core::keys::NodeKey;
 use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
 use jiff::Timestamp;
 use rustls::{ClientConnection, StreamOwned};
-use tokio::io::duplex;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use tokio::net::{TcpListener, TcpSocket};
 
 use super::*;
@@ -163,8 +163,7 @@ async fn unfinished_tls_handshake_times_out() {
 async fn proxied_connection_times_out_only_when_idle_even_if_it_is_half_closed() {
     let (mut client, client_side) = duplex(64);
     let (_application, application_side) = duplex(64);
-    let activity = ConnActivity::new(Instant::now());
-    let mut relayed = Box::pin(relay(client_side, application_side, &activity));
+    let mut relayed = Box::pin(relay(client_side, application_side, RELAY_TIMEOUTS, None));
     for _ in 0..5 {
         client.write_all(b"x").await.unwrap();
         timeout(IDLE_TIMEOUT / 2, &mut relayed).await.expect_err("the connection should stay open");
@@ -184,7 +183,7 @@ async fn response_arrives_although_the_application_has_not_read_the_request() {
     application.write_all(b"refused").await.unwrap();
     drop(application);
 
-    relay(client_side, application_side, &ConnActivity::new(Instant::now())).await.unwrap();
+    relay(client_side, application_side, RELAY_TIMEOUTS, None).await.unwrap();
 
     let mut response = String::new();
     client.read_to_string(&mut response).await.unwrap();

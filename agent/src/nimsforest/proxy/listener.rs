@@ -7,17 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use rustix::process::{Resource, getrlimit};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::relay::{ProxyConnectionTimeouts, relay};
+use crate::listener::{RelayTimeouts, descriptor_limit, listen, relay};
 use crate::node::ClientProxyTarget;
 
-/// TCP listen backlog of the client proxy's port.
-const LISTEN_BACKLOG: u32 = 1024;
+/// Timeout for connecting to the engine.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A NATS client may be idle for as long as it answers pings. A NATS server's own write timeout is 10 s.
+pub(super) const RELAY_TIMEOUTS: RelayTimeouts = RelayTimeouts {
+    idle: Duration::MAX,
+    write: Duration::from_secs(30),
+    half_close: Duration::from_secs(30),
+};
 /// Interval between attempts to bind a port that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay after a failed accept, which usually means a temporary shortage of resources.
@@ -31,20 +36,14 @@ pub(super) struct ProxyLimits {
     /// Maximum number of concurrent connections. Each uses two file descriptors, and buffers only data in flight.
     pub(super) max_connections: usize,
     /// Timeouts of each proxied client connection.
-    pub(super) timeouts: ProxyConnectionTimeouts,
+    pub(super) timeouts: RelayTimeouts,
 }
 
 impl ProxyLimits {
-    /// Returns the proxy's connection limits for a process with at most `descriptors` open files. Three quarters of
-    /// them are left for other uses.
-    fn for_fd_limit(descriptors: u64) -> Self {
-        let max_connections = usize::try_from(descriptors / 8).unwrap_or(usize::MAX).clamp(1, 2048);
-        Self { max_connections, timeouts: ProxyConnectionTimeouts::default() }
-    }
-
-    /// Returns the proxy's connection limits for this process, derived from `RLIMIT_NOFILE`.
+    /// Returns the limits for this process. Three quarters of its descriptors are left for other uses.
     pub(super) fn for_current_process() -> Self {
-        Self::for_fd_limit(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
+        let max_connections = usize::try_from(descriptor_limit() / 8).unwrap_or(usize::MAX).clamp(1, 2048);
+        Self { max_connections, timeouts: RELAY_TIMEOUTS }
     }
 }
 
@@ -99,7 +98,7 @@ impl ProxyListener {
     async fn bind_with_retry(&self) -> TcpListener {
         let poller = Poller::without_timeout(BIND_RETRY_INTERVAL);
         loop {
-            match bind_listener(self.listen) {
+            match listen(self.listen) {
                 Ok(listener) => return listener,
                 Err(err) => {
                     let cause: Arc<str> = format!("{} (listen.client): {err}", self.listen).into();
@@ -114,27 +113,15 @@ impl ProxyListener {
     }
 }
 
-fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Earlier connections may still be in `TIME_WAIT`.
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(LISTEN_BACKLOG)
-}
-
 fn reject_client(client: &TcpStream) {
     // If the write fails, the client just sees the connection close.
     let _ = client.try_write(MAX_CONNECTIONS_ERROR);
 }
 
-async fn serve_client(
-    mut client: TcpStream,
-    engine: SocketAddr,
-    timeouts: ProxyConnectionTimeouts,
-) -> io::Result<()> {
-    let mut engine = tokio::time::timeout(timeouts.connect, TcpStream::connect(engine)).await??;
+async fn serve_client(client: TcpStream, engine: SocketAddr, timeouts: RelayTimeouts) -> io::Result<()> {
+    let engine = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(engine)).await??;
     client.set_nodelay(true)?;
     engine.set_nodelay(true)?;
     rustix::net::sockopt::set_socket_keepalive(&client, true)?;
-    relay(&mut client, &mut engine, timeouts).await
+    relay(client, engine, timeouts, None).await
 }

@@ -12,7 +12,6 @@
 //! runs. [`ProxyPortReleaseHandle`] frees the port before another process is started in its place.
 
 mod listener;
-mod relay;
 
 use std::io;
 use std::net::SocketAddr;

@@ -3,9 +3,10 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::relay::ProxyConnectionTimeouts;
+use super::listener::RELAY_TIMEOUTS;
 use super::*;
 use crate::health::test_node_status;
+use crate::listener::RelayTimeouts;
 use crate::node::ClientProxyTarget;
 
 /// Timeout for operations that should complete immediately.
@@ -166,10 +167,8 @@ fn start_listener(limits: ProxyLimits, engine: SocketAddr) -> (SocketAddr, tokio
 
 #[test]
 fn proxy_client_over_the_connection_limit_gets_the_nats_max_connections_error() {
-    let (listen, _runtime) = start_listener(
-        ProxyLimits { max_connections: 2, timeouts: ProxyConnectionTimeouts::default() },
-        fake_engine("one"),
-    );
+    let (listen, _runtime) =
+        start_listener(ProxyLimits { max_connections: 2, timeouts: RELAY_TIMEOUTS }, fake_engine("one"));
     let connect = || wait_for(|| TcpStream::connect(listen).ok());
     let mut clients: Vec<TcpStream> = (0..2).map(|_| connect()).collect();
     for client in &mut clients {
@@ -186,8 +185,7 @@ fn proxy_client_over_the_connection_limit_gets_the_nats_max_connections_error() 
 #[test]
 fn proxy_disconnects_a_client_that_does_not_read_without_blocking_others() {
     let short = Duration::from_millis(300);
-    let timeouts =
-        ProxyConnectionTimeouts { write: short, half_close: short, ..ProxyConnectionTimeouts::default() };
+    let timeouts = RelayTimeouts { write: short, half_close: short, ..RELAY_TIMEOUTS };
     let (listen, _runtime) =
         start_listener(ProxyLimits { max_connections: 10, timeouts }, fake_engine("one"));
     let stuck = wait_for(|| TcpStream::connect(listen).ok());

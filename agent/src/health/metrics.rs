@@ -8,37 +8,9 @@ use forest_core::health::{HealthCheckName, HealthReport, NimsforestRole, PeerCon
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport};
 use jiff::Timestamp;
 
-use super::nats_metrics::format_labels;
+use super::prometheus::MetricFamilies;
 use crate::listener::EvictionCounts;
 use crate::node::{NodeStatus, ReconcileStatsByStep};
-
-/// Media type of the Prometheus text format.
-pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
-
-/// Prefix of every metric name.
-const PREFIX: &str = "forest_agent";
-
-/// The text of each metric family, by its name without the prefix.
-#[derive(Default)]
-struct MetricFamilies(BTreeMap<String, String>);
-
-impl MetricFamilies {
-    /// Adds a sample without labels, if its value was measured.
-    fn add(&mut self, name: &str, help: &str, value: Option<f64>) {
-        if let Some(value) = value {
-            self.add_labelled(name, help, &[], value);
-        }
-    }
-
-    /// Adds a sample. By Prometheus's convention, a name that ends in `_total` is that of a counter.
-    fn add_labelled(&mut self, name: &str, help: &str, labels: &[(&str, &str)], value: f64) {
-        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-        let heading = || format!("# HELP {PREFIX}_{name} {help}.\n# TYPE {PREFIX}_{name} {kind}\n");
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", format_labels(labels)) };
-        let family = self.0.entry(name.to_owned()).or_insert_with(heading);
-        family.push_str(&format!("{PREFIX}_{name}{labels} {value}\n"));
-    }
-}
 
 /// Renders all metrics, from `report`, the `node_status` of which it was made, the forest's `problems`,
 /// the `evictions` of this node's ports and its `webhook_responses` by status.
@@ -64,7 +36,7 @@ pub fn render_metrics(
     let help = "1 if a command that changes the forest is unfinished and no longer runs, otherwise 0";
     let is_interrupted = f64::from(node_status.cluster.has_interrupted_operation);
     metrics.add("operation_interrupted", help, Some(is_interrupted));
-    metrics.0.into_values().collect()
+    metrics.into_text()
 }
 
 fn add_agent_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
@@ -82,15 +54,14 @@ fn add_agent_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
         1.0,
     );
 
-    let uptime = Some(count_to_f64(report.uptime_seconds));
-    metrics.add("uptime_seconds", "Time since the agent started", uptime);
+    metrics.add("uptime_seconds", "Time since the agent started", Some(report.uptime_seconds));
 
     let help = "1 for this node's current NimsForest role, 0 for the other roles";
     for role in [NimsforestRole::Active, NimsforestRole::Standby, NimsforestRole::None] {
         metrics.add_labelled("role", help, &[("role", role.as_str())], f64::from(role == report.role));
     }
 
-    let status = Some(f64::from(report.status as u8));
+    let status = Some(report.status as u8);
     metrics.add("health_status", "Overall health of this node: 0 pass, 1 warn, 2 fail", status);
 }
 
@@ -110,7 +81,7 @@ fn add_eviction_metrics(metrics: &mut MetricFamilies, evictions: &EvictionCounts
     for (port, counts) in evictions.by_port() {
         for (state, count) in [("idle", counts.idle), ("busy", counts.busy)] {
             let labels = [("port", &*port.to_string()), ("state", state)];
-            metrics.add_labelled("connections_evicted_total", help, &labels, count_to_f64(count));
+            metrics.add_labelled("connections_evicted_total", help, &labels, count);
         }
     }
 }
@@ -119,15 +90,15 @@ fn add_webhook_metrics(metrics: &mut MetricFamilies, responses: &BTreeMap<u16, u
     let help = "Responses of this node's webhook port, by HTTP status";
     for (status, count) in responses {
         let labels = [("status", &*status.to_string())];
-        metrics.add_labelled("webhook_responses_total", help, &labels, count_to_f64(*count));
+        metrics.add_labelled("webhook_responses_total", help, &labels, count);
     }
 }
 
 fn add_backup_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
     let Some(backup) = &report.backup else { return };
-    let age = backup.last_good_age_seconds.map(count_to_f64);
+    let age = backup.last_good_age_seconds;
     metrics.add("backup_age_seconds", "Time since the start of the last good backup", age);
-    let interval = Some(count_to_f64(backup.interval_seconds));
+    let interval = Some(backup.interval_seconds);
     metrics.add("backup_interval_seconds", "Time between two scheduled backups", interval);
     let help = "1 if there has been no good backup for more than two intervals, otherwise 0";
     metrics.add("backup_overdue", help, Some(f64::from(backup.overdue)));
@@ -139,7 +110,7 @@ fn add_check_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
     for (name, result) in report.checks.iter() {
         let check = ("check", name.as_str());
         let help = "Status of each /health check: 0 pass, 1 warn, 2 fail";
-        metrics.add_labelled("check_status", help, &[check], f64::from(result.status as u8));
+        metrics.add_labelled("check_status", help, &[check], result.status as u8);
         if let Some(reason) = result.reason.as_ref().map(ToString::to_string) {
             let help = "1 for each check that does not pass, labelled with its reason code";
             metrics.add_labelled("check_reason", help, &[check, ("reason", reason.as_str())], 1.0);
@@ -151,9 +122,9 @@ fn add_engine_metrics(metrics: &mut MetricFamilies, report: &HealthReport, up: b
     let engine = &report.engine;
     let up = Some(f64::from(up));
     metrics.add("engine_up", "1 if the engine process is running, otherwise 0", up);
-    metrics.add("engine_pid", "Process id of the running engine", engine.pid.map(f64::from));
+    metrics.add("engine_pid", "Process id of the running engine", engine.pid);
     let help = "Engine restarts since the agent started";
-    metrics.add("engine_restarts_total", help, Some(count_to_f64(engine.restarts)));
+    metrics.add("engine_restarts_total", help, Some(engine.restarts));
 
     let load = report.load;
     let help = "Rate at which this node's clients send messages, without the agents' own";
@@ -165,13 +136,9 @@ fn add_engine_metrics(metrics: &mut MetricFamilies, report: &HealthReport, up: b
     metrics.add(
         "client_connections",
         "Local and external clients, without the agents' own connections",
-        load.connections.map(count_to_f64),
+        load.connections,
     );
-    metrics.add(
-        "external_client_connections",
-        "Clients of the ingress server",
-        load.external_connections.map(count_to_f64),
-    );
+    metrics.add("external_client_connections", "Clients of the ingress server", load.external_connections);
 
     let rtt = observed_value(report, HealthCheckName::NatsServer).map(|ms| ms / 1e3);
     metrics.add("nats_rtt_seconds", "Client round-trip time to the local NATS server", rtt);
@@ -193,7 +160,7 @@ fn add_jetstream_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
         ("consumers", "Consumers of the streams on this node", jetstream.consumers),
         ("messages", "Messages in the streams on this node", jetstream.messages),
     ] {
-        metrics.add(&format!("jetstream_{name}"), help, Some(count_to_f64(value)));
+        metrics.add(&format!("jetstream_{name}"), help, Some(value));
     }
 
     if let Some(health) = &jetstream.stream_health {
@@ -207,12 +174,12 @@ fn add_stream_metrics(metrics: &mut MetricFamilies, health: &StreamHealthReport)
     for (reason, _) in StreamHealthReport::REASONS {
         let problem = health.problems.iter().find(|problem| problem.reason.known() == Some(reason));
         let count = problem.map_or(0, |problem| problem.count);
-        metrics.add_labelled("stream_problems", help, &[("reason", reason.code())], count_to_f64(count));
+        metrics.add_labelled("stream_problems", help, &[("reason", reason.code())], count);
     }
     let help = "Stream replicas of the whole forest that have not caught up with their leaders";
-    metrics.add("stream_replicas_behind", help, Some(count_to_f64(health.replicas_behind)));
+    metrics.add("stream_replicas_behind", help, Some(health.replicas_behind));
     let help = "Lower bound for the jobs in all work queues that have used up max_deliver";
-    metrics.add("stream_failed_jobs", help, Some(count_to_f64(health.failed_jobs)));
+    metrics.add("stream_failed_jobs", help, Some(health.failed_jobs));
     let is_complete = health.completeness == InventoryCompleteness::Complete;
     let help = "1 if the meta leader and every server reported their streams, otherwise 0";
     metrics.add("stream_inventory_complete", help, Some(f64::from(is_complete)));
@@ -220,8 +187,7 @@ fn add_stream_metrics(metrics: &mut MetricFamilies, health: &StreamHealthReport)
 
 fn add_peer_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
     let peers = report.checks[HealthCheckName::PeersReachable].peers.as_deref();
-    #[expect(clippy::cast_precision_loss, reason = "the node count is small")]
-    let known = peers.map(|peers| peers.len() as f64);
+    let known = peers.map(<[_]>::len);
     metrics.add("peers_known", "Other nodes of the forest that are listed in the registry", known);
     let reachable = observed_value(report, HealthCheckName::PeersReachable);
     metrics.add("peers_reachable", "Peers whose cluster port accepts connections", reachable);
@@ -244,7 +210,7 @@ fn add_step_metrics(metrics: &mut MetricFamilies, step_stats: &ReconcileStatsByS
         let help = "Times that the reconciler applied a step, by step and outcome";
         for (outcome, count) in [("done", stats.succeeded), ("failed", stats.failed)] {
             let labels = [("step", step), ("outcome", outcome)];
-            metrics.add_labelled("step_applies_total", help, &labels, count_to_f64(count));
+            metrics.add_labelled("step_applies_total", help, &labels, count);
         }
         let help = "Time spent applying each step, including waits such as for the registry lease";
         let seconds = stats.total_duration.as_secs_f64();
@@ -271,38 +237,9 @@ fn add_host_metrics(metrics: &mut MetricFamilies, report: &HealthReport) {
     let not_after: Option<Timestamp> =
         report.certificate.as_ref().and_then(|certificate| certificate.not_after.parse().ok());
     let help = "Expiry of this node's TLS certificate, as a Unix timestamp";
-    #[expect(clippy::cast_precision_loss, reason = "a Unix timestamp is far below 2^53")]
-    metrics.add(
-        "certificate_expiry_timestamp_seconds",
-        help,
-        not_after.map(|not_after| not_after.as_second() as f64),
-    );
+    metrics.add("certificate_expiry_timestamp_seconds", help, not_after.map(Timestamp::as_second));
 }
 
 fn observed_value(report: &HealthReport, check: HealthCheckName) -> Option<f64> {
     report.checks[check].observed_value.as_f64()
-}
-
-#[expect(clippy::cast_precision_loss, reason = "these counts are far below 2^53")]
-fn count_to_f64(value: u64) -> f64 {
-    value as f64
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn samples_are_grouped_under_one_heading_and_unmeasured_values_are_omitted() {
-        let mut metrics = MetricFamilies::default();
-        metrics.add_labelled("a_total", "Times", &[("step", "x")], 3.0);
-        metrics.add("b_seconds", "Duration", Some(0.5));
-        metrics.add("c", "Unknown", None);
-        metrics.add_labelled("a_total", "Times", &[("step", "y")], 4.0);
-        let expected = "# HELP forest_agent_a_total Times.\n# TYPE forest_agent_a_total counter\n\
-                        forest_agent_a_total{step=\"x\"} 3\nforest_agent_a_total{step=\"y\"} 4\n\
-                        # HELP forest_agent_b_seconds Duration.\n# TYPE forest_agent_b_seconds gauge\n\
-                        forest_agent_b_seconds 0.5\n";
-        assert_eq!(metrics.0.into_values().collect::<String>(), expected);
-    }
 }

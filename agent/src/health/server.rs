@@ -39,7 +39,8 @@ use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::health::caller::HttpCaller;
 use crate::health::forest_cache::ForestHealthCache;
 use crate::health::forest_state::{forest_state, is_watching};
-use crate::health::metrics::{self, render_metrics};
+use crate::health::metrics::render_metrics;
+use crate::health::prometheus;
 use crate::health::report_cache::HealthReportCache;
 use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, redact_peer_report};
 use crate::listener::{
@@ -147,7 +148,7 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
     let webhooks = state.context.observed.borrow().nimsforest.webhooks.response_counts();
     let own = render_metrics(&report, &node_status, &problems, &state.evictions, &webhooks);
 
-    let headers = [(header::CONTENT_TYPE, metrics::CONTENT_TYPE)];
+    let headers = [(header::CONTENT_TYPE, prometheus::CONTENT_TYPE)];
     if trust == HttpCallerTrustLevel::Untrusted {
         return (headers, own).into_response();
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde::Deserialize;
 
-use super::{format_labels, gauge_heading, write_sample};
+use crate::health::prometheus::{format_labels, heading, write_sample};
 
 /// Size from which a piece of the text is passed on.
 const PIECE_BYTES: usize = 64 << 10;
@@ -340,7 +340,7 @@ impl JetStreamSamples {
                 }
                 if text.is_empty() { None } else { Some(text) }
             });
-            std::iter::once(gauge_heading(name, "A field of the server's /jsz")).chain(pieces)
+            std::iter::once(heading(name, "A field of the server's /jsz", "gauge")).chain(pieces)
         })
     }
 }

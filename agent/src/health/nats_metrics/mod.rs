@@ -3,8 +3,6 @@
 
 mod jetstream;
 
-use std::collections::BTreeMap;
-use std::fmt::{Display, Write as _};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -16,6 +14,7 @@ use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 use self::jetstream::JetStreamSamples;
+use super::prometheus::MetricFamilies;
 use crate::config::{AgentSettings, FirewallAllowedSources};
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::node::NodeStatus;
@@ -70,99 +69,39 @@ pub(super) async fn scrape(
     let jetstream =
         jsz.map(|jsz| JetStreamSamples::new(jsz, node_status.agent.node.as_str(), limit)).unwrap_or_default();
 
-    let mut text = render_varz(engine.iter().chain(&ingress));
-    for (name, help, value) in [
-        (
-            "forest_agent_nats_scrape_complete",
-            "1 if all servers of this node reported their metrics, otherwise 0",
-            usize::from(is_complete),
-        ),
-        (
-            "forest_agent_nats_series_omitted",
-            "Stream and consumer series beyond metrics.max_series",
-            jetstream.omitted,
-        ),
-    ] {
-        text += &format!("{}{name} {value}\n", gauge_heading(name, help));
-    }
-    std::iter::once(text).chain(jetstream.into_text())
-}
-
-/// Renders each number in the servers' `/varz` as `gnatsd_varz_PATH`. A server is identified by its name, because its id
-/// changes at every start.
-fn render_varz<'a>(servers: impl Iterator<Item = &'a Value>) -> String {
-    let mut families = BTreeMap::new();
-    for varz in servers {
-        if let (Some(name), Some(fields)) = (varz["server_name"].as_str(), varz.as_object()) {
-            add_varz_fields(&mut families, "gnatsd_varz", &format_labels(&[("server_id", name)]), fields);
+    let mut metrics = MetricFamilies::default();
+    for varz in engine.iter().chain(&ingress) {
+        if let (Some(server), Some(fields)) = (varz["server_name"].as_str(), varz.as_object()) {
+            add_varz_fields(&mut metrics, "gnatsd_varz", server, fields);
         }
     }
-    families.into_values().collect()
+    let help = "1 if all servers of this node reported their metrics, otherwise 0";
+    metrics.add("nats_scrape_complete", help, Some(u8::from(is_complete)));
+    let help = "Stream and consumer series beyond metrics.max_series";
+    metrics.add("nats_series_omitted", help, Some(jetstream.omitted));
+    std::iter::once(metrics.into_text()).chain(jetstream.into_text())
 }
 
-fn add_varz_fields(
-    families: &mut BTreeMap<String, String>,
-    prefix: &str,
-    labels: &str,
-    fields: &Map<String, Value>,
-) {
+/// Adds each number in the `/varz` of `server` as `PREFIX_PATH`. A server is identified by its name, because its id
+/// changes at every start.
+fn add_varz_fields(metrics: &mut MetricFamilies, prefix: &str, server: &str, fields: &Map<String, Value>) {
+    const HELP: &str = "A field of the server's /varz";
+    let id = ("server_id", server);
+
     // Some objects have URL paths or the operator's own words as keys.
     let is_metric_name = |key: &str| key.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     for (key, value) in fields.iter().filter(|(key, _)| is_metric_name(key)) {
         let name = format!("{prefix}_{key}");
-        let mut add = |labels: &[&str], value: &dyn Display| {
-            write_sample(
-                families
-                    .entry(name.clone())
-                    .or_insert_with(|| gauge_heading(&name, "A field of the server's /varz")),
-                &name,
-                labels,
-                value,
-            );
-        };
-
         match value {
-            Value::Number(number) => add(&[labels], number),
+            Value::Number(number) => metrics.add_gauge(&name, HELP, &[id], number),
             Value::String(text) if VARZ_TEXTS.contains(&key.as_str()) => {
-                add(&[labels, &format_labels(&[("value", text)])], &1);
+                metrics.add_gauge(&name, HELP, &[id, ("value", text)], 1);
             }
             Value::String(text) if VARZ_TIMES.contains(&key.as_str()) => {
-                add(&[labels], &text.parse().map_or(0, Timestamp::as_millisecond));
+                metrics.add_gauge(&name, HELP, &[id], text.parse().map_or(0, Timestamp::as_millisecond));
             }
-            Value::Object(fields) => add_varz_fields(families, &name, labels, fields),
+            Value::Object(fields) => add_varz_fields(metrics, &name, server, fields),
             _ => {}
         }
     }
-}
-
-fn gauge_heading(name: &str, help: &str) -> String {
-    format!("# HELP {name} {help}.\n# TYPE {name} gauge\n")
-}
-
-/// Appends one line. Each item of `labels` is a result of [`format_labels`].
-fn write_sample(text: &mut String, name: &str, labels: &[&str], value: &dyn Display) {
-    text.push_str(name);
-    for (position, part) in labels.iter().enumerate() {
-        text.push(if position == 0 { '{' } else { ',' });
-        text.push_str(part);
-    }
-    // Writing to a String cannot fail.
-    let _ = writeln!(text, "}} {value}");
-}
-
-/// Formats labels as `a="1",b="2"`. Empty ones are left out, because Prometheus treats them as absent.
-pub(super) fn format_labels(labels: &[(&str, &str)]) -> String {
-    let mut text = String::new();
-    for (name, value) in labels.iter().filter(|(_, value)| !value.is_empty()) {
-        text.extend([if text.is_empty() { "" } else { "," }, name, "=\""]);
-        for character in value.chars() {
-            match character {
-                '\\' | '"' => text.extend(['\\', character]),
-                '\n' => text.push_str("\\n"),
-                _ => text.push(character),
-            }
-        }
-        text.push('"');
-    }
-    text
 }

@@ -207,7 +207,7 @@ async fn reload_server(pid: u32, log: &Path, monitor: Option<SocketAddr>) -> Res
     lame_duck::send_signal(pid, Signal::HUP)
         .map_err(|err| unconfirmed(format!("failed to send SIGHUP to pid {pid}: {err}")))?;
 
-    let cpu_ticks = || proc::stat(pid).map_or(0, |stat| stat.cpu_ticks);
+    let cpu_ticks = || proc::stat(pid).map_or(0, |stat| stat.utime + stat.stime);
     let mut counted_ticks = cpu_ticks();
     let mut poller = Poller::new(RELOAD_TIMEOUT, POLL_INTERVAL);
     let mut rejection = None;

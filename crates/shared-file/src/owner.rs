@@ -47,7 +47,7 @@ impl ProcessIdentity {
             host: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             boot_id: boot_id().unwrap_or_default(),
             pid,
-            pid_start: stat(pid).map_or(0, |stat| stat.start_time),
+            pid_start: stat(pid).map_or(0, |stat| stat.starttime),
             pid_ns: pid_ns.to_string_lossy().into_owned(),
             image: PROCESS_IMAGE_ID.clone(),
         }
@@ -70,7 +70,7 @@ impl ProcessIdentity {
         if test_kill_process(pid) == Err(Errno::SRCH) {
             return true;
         }
-        if stat(self.pid).is_ok_and(|stat| stat.start_time != self.pid_start) {
+        if stat(self.pid).is_ok_and(|stat| stat.starttime != self.pid_start) {
             return true;
         }
         // The owner may be this same process before an exec.

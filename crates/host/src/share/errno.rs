@@ -161,7 +161,6 @@ mod tests {
             mountpoint: "/mnt/forest".into(),
             fstype: "cifs".into(),
             source: "//box.example/backup".into(),
-            options: String::new(),
         };
         let fault = probe_fault(&mount, Errno::HOSTDOWN);
         assert_eq!(fault.reason, Reason::ShareDead);

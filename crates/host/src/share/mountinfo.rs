@@ -1,4 +1,6 @@
 //! Parses `/proc/self/mountinfo` and determines which mount is visible at a path.
+//!
+//! The parser of procfs 0.18 does not fit: it leaves paths escaped, and fails if any mount's path is not UTF-8.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -17,8 +19,6 @@ pub struct MountinfoEntry {
     pub fstype: String,
     /// Mount source: a device, `//host/share` or an arbitrary name.
     pub source: String,
-    /// Options of this mount, comma-separated.
-    pub options: String,
 }
 
 /// Parses the contents of a mountinfo file. Malformed lines are skipped.
@@ -61,7 +61,6 @@ fn parse_line(line: &[u8]) -> Option<MountinfoEntry> {
     let parent = parse_number(fields.next()?)?;
     let mut fields = fields.skip(2);
     let mountpoint = PathBuf::from(OsString::from_vec(unescape(fields.next()?)));
-    let options = parse_text(fields.next()?);
     fields.find(|&field| field == b"-")?;
     Some(MountinfoEntry {
         id,
@@ -69,7 +68,6 @@ fn parse_line(line: &[u8]) -> Option<MountinfoEntry> {
         mountpoint,
         fstype: parse_text(fields.next()?),
         source: parse_text(fields.next()?),
-        options,
     })
 }
 
@@ -128,7 +126,6 @@ nonsense\n\
                 mountpoint: "/mnt/my forest".into(),
                 fstype: "cifs".into(),
                 source: "//box.example/back\\up".into(),
-                options: "rw,nosuid".into(),
             }
         );
         assert_eq!(mounts[2].source, "");

@@ -6,11 +6,14 @@
 //! without a pid because the agent died during the spawn. A process that neither matches the record nor carries the
 //! token is never touched, whatever its pid.
 
+use std::collections::HashMap;
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use forest_basics::platform::proc::{boot_id, stat};
+use procfs::process::{Process, all_processes};
 use rustix::process::Signal;
 
 use super::pid_records::{ChildPidFileEntry, PidWithStartTime};
@@ -89,8 +92,8 @@ fn check_record(record: &ChildPidFileEntry) -> PidFileProcessState<'_> {
         Err(_) => return PidFileProcessState::Unknown,
     };
 
-    let is_own_child = stat.parent == std::process::id().cast_signed();
-    if stat.start_time != id.start_time || (stat.state == 'Z' && !is_own_child) {
+    let is_own_child = stat.ppid == std::process::id().cast_signed();
+    if stat.starttime != id.start_time || (stat.state == 'Z' && !is_own_child) {
         return PidFileProcessState::Exited(&record.token);
     }
 
@@ -100,7 +103,7 @@ fn check_record(record: &ChildPidFileEntry) -> PidFileProcessState<'_> {
             fd,
             token: record.token.clone(),
             command: Some(record.command.clone()),
-            group: stat.group,
+            group: stat.pgrp,
         })
     })
 }
@@ -143,41 +146,35 @@ fn kill_matching(prefix: &str, should_kill: impl Fn(&str) -> bool) {
 }
 
 fn marked_processes(prefix: &str) -> Vec<AgentTaggedProcess> {
-    let Ok(entries) = std::fs::read_dir("/proc") else {
-        return Vec::new();
-    };
-    let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let pids = names.filter_map(|name| name.parse::<i32>().ok());
-    pids.filter_map(|pid| marked_process(pid, prefix)).collect()
+    let candidates = all_processes().into_iter().flatten().flatten();
+    candidates.filter_map(|candidate| marked_process(&candidate, prefix)).collect()
 }
 
-/// Returns process `pid` if it has in its environment a marker token with `prefix`. Errors are ignored, because they
+/// Returns `candidate` if it has in its environment a marker token with `prefix`. Errors are ignored, because they
 /// mean that the process exited while `/proc` was being read or that the agent may not inspect it.
-fn marked_process(pid: i32, prefix: &str) -> Option<AgentTaggedProcess> {
-    env_marker::find(&read_environ(pid)?, prefix)?;
-    let fd = process::open_pidfd(pid).ok()?;
-    let stat = stat(pid.unsigned_abs()).ok()?;
-    // Read the token again now that the pidfd is open, because the pid may have been reused.
-    let token = env_marker::find(&read_environ(pid)?, prefix)?;
-    let start_time = stat.start_time;
-    let id = PidWithStartTime { pid, start_time };
-    Some(AgentTaggedProcess { id, fd, token, command: None, group: stat.group })
+fn marked_process(candidate: &Process, prefix: &str) -> Option<AgentTaggedProcess> {
+    let token = env_marker::find(&read_environ(candidate)?, prefix)?;
+    let fd = process::open_pidfd(candidate.pid).ok()?;
+    // `candidate` holds its directory in /proc open, so this fails if the pid was reused before the pidfd was opened.
+    let stat = candidate.stat().ok()?;
+    let id = PidWithStartTime { pid: candidate.pid, start_time: stat.starttime };
+    Some(AgentTaggedProcess { id, fd, token, command: None, group: stat.pgrp })
 }
 
 /// Reads the environment of a process. Retries an empty result, because the environment is empty during an exec.
-fn read_environ(pid: i32) -> Option<Vec<u8>> {
+fn read_environ(candidate: &Process) -> Option<HashMap<OsString, OsString>> {
     let mut empty_reads = 0;
     for _ in 0..MAX_EXEC_POLLS {
-        let environ = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
+        let environ = candidate.environ().ok()?;
         // The arguments are also empty during an exec. Kernel threads and zombies have neither, but they have no
         // executable either.
-        std::fs::read_link(format!("/proc/{pid}/exe")).ok()?;
-        let in_exec = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?.is_empty();
+        candidate.exe().ok()?;
+        let in_exec = candidate.cmdline().is_ok_and(|arguments| arguments.is_empty());
         empty_reads += u32::from(!in_exec);
         if !environ.is_empty() || empty_reads > 2 {
             return Some(environ);
         }
-        process::has_exited_within(process::open_pidfd(pid).ok()?, Duration::from_millis(1));
+        process::has_exited_within(process::open_pidfd(candidate.pid).ok()?, Duration::from_millis(1));
     }
     None
 }

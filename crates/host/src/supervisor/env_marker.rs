@@ -2,6 +2,9 @@
 //! file: `FOREST_AGENT_CHILD=<prefix>.<nonce>`. The prefix depends only on the installation and the child's name. The
 //! nonce distinguishes one start from the next. The child's descendants inherit the token.
 
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+
 pub(super) const ENV_VAR: &str = "FOREST_AGENT_CHILD";
 
 /// Returns the prefix of the environment marker token, shared by all starts of child `name` in the installation
@@ -16,15 +19,11 @@ pub(super) fn generate(prefix: &str) -> String {
     format!("{prefix}.{:016x}", rand::random::<u64>())
 }
 
-/// Finds the child process's marker token with `prefix` in the contents of a `/proc/PID/environ` file.
-pub(super) fn find(environ: &[u8], prefix: &str) -> Option<String> {
-    let entries = environ.split(|byte| *byte == 0);
-    let mut entries = entries.filter_map(|entry| std::str::from_utf8(entry).ok());
-    entries.find_map(|entry| {
-        let token = entry.strip_prefix(ENV_VAR)?.strip_prefix('=')?;
-        let (token_prefix, _) = token.split_once('.')?;
-        if token_prefix == prefix { Some(token.to_owned()) } else { None }
-    })
+/// Returns the marker token in the environment of a process, if it has `prefix`.
+pub(super) fn find(environ: &HashMap<OsString, OsString>, prefix: &str) -> Option<String> {
+    let token = environ.get(OsStr::new(ENV_VAR))?.to_str()?;
+    let (token_prefix, _) = token.split_once('.')?;
+    if token_prefix == prefix { Some(token.to_owned()) } else { None }
 }
 
 #[cfg(test)]
@@ -35,11 +34,11 @@ mod tests {
     fn child_process_id_token_in_environ_matches_only_its_own_installation_and_child_name() {
         let prefix = prefix("0123456789abcdef", "engine");
         let token = generate(&prefix);
-        let environ = format!("A=\u{fffd}\0{ENV_VAR}={token}\0B=2\0");
-        assert_eq!(find(environ.as_bytes(), &prefix), Some(token));
+        let environ = HashMap::from([(ENV_VAR.into(), token.clone().into())]);
+        assert_eq!(find(&environ, &prefix), Some(token));
         for (instance, name) in [("0123456789abcdef", "witness"), ("0123456789abcdee", "engine")] {
-            assert_eq!(find(environ.as_bytes(), &super::prefix(instance, name)), None);
+            assert_eq!(find(&environ, &super::prefix(instance, name)), None);
         }
-        assert_eq!(find(b"", &prefix), None);
+        assert_eq!(find(&HashMap::new(), &prefix), None);
     }
 }

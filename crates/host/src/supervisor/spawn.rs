@@ -270,7 +270,7 @@ fn spawn_with_bind_capability(
 /// pidfd reports its exit.
 fn into_pidfd(mut child: std::process::Child) -> io::Result<SpawnedProcess> {
     let pid = child.id().cast_signed();
-    let opened = process::open_pidfd(pid).and_then(|fd| Ok((fd, stat(pid.unsigned_abs())?.start_time)));
+    let opened = process::open_pidfd(pid).and_then(|fd| Ok((fd, stat(pid.unsigned_abs())?.starttime)));
     match opened {
         Ok((fd, start_time)) => Ok(SpawnedProcess { id: PidWithStartTime { pid, start_time }, fd }),
         Err(err) => {

@@ -44,7 +44,6 @@ impl FakeMounterState {
             mountpoint: "/mnt/forest".into(),
             fstype: fstype.into(),
             source: source.into(),
-            options: String::new(),
         });
     }
 }

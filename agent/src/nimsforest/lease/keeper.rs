@@ -3,9 +3,11 @@
 //! Renewal has its own loop and its own connection to the local server. It waits for no probe, no failover action and
 //! no client proxy, all of which can be slow exactly when a peer is down.
 
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use forest_basics::platform::proc::boot_id;
 use forest_basics::wait::Poller;
 use forest_host::atomic_file;
 use forest_jetstream::client::CachedNatsClient;
@@ -56,9 +58,8 @@ impl LeaderLeaseKeeper {
     /// Creates the keeper, with the lease that a previous run of the agent held during this boot.
     pub fn load(settings: &AgentSettings) -> Self {
         let held_lease_file = StateFileKind::HeldLease.path(settings);
-        let persisted: Option<(String, HeldNimsforestLeaderLease)> =
-            std::fs::read(&held_lease_file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let held = persisted.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);
+        let persisted = std::fs::read(&held_lease_file).unwrap_or_default();
+        let held = parse_held_lease(&persisted, boot_id());
         let renewal_fields = LeaseRenewalFields {
             failover_disabled: held.as_ref().is_some_and(|held| held.failover_disabled),
             requested_meta_leader: String::new(),
@@ -232,11 +233,12 @@ impl LeaderLeaseKeeper {
 
     fn persist(&self, held: Option<&HeldNimsforestLeaderLease>) {
         let path = &self.held_lease_file;
-        let Some(held) = held else {
+        let (Some(held), Ok(boot)) = (held, boot_id()) else {
             let _ = std::fs::remove_file(path);
             return;
         };
-        let result = serde_json::to_vec(&(boot_id(), held))
+        // An older agent compares the id with the kernel's text, which ends with a line break.
+        let result = serde_json::to_vec(&(boot + "\n", held))
             .map_err(anyhow::Error::from)
             .and_then(|text| Ok(atomic_file::write_atomic(path, &text, 0o600)?));
         if let Err(err) = result {
@@ -245,6 +247,36 @@ impl LeaderLeaseKeeper {
     }
 }
 
-fn boot_id() -> String {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
+/// Returns the lease in the `persisted` file if it is known to be from the `current_boot`. Its times count from that boot.
+fn parse_held_lease(persisted: &[u8], current_boot: io::Result<String>) -> Option<HeldNimsforestLeaderLease> {
+    let (boot, held): (String, _) = serde_json::from_slice(persisted).ok()?;
+    if boot.trim_end() == current_boot.ok()? { Some(held) } else { None }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn persisted_in(boot: &str) -> Vec<u8> {
+        let held = HeldNimsforestLeaderLease {
+            term: 3,
+            sequence: 412,
+            sent_at: Duration::from_secs(60),
+            failover_disabled: false,
+            write_rejected: false,
+        };
+        serde_json::to_vec(&(boot, held)).unwrap()
+    }
+
+    #[test]
+    fn held_lease_is_restored_only_in_the_boot_that_persisted_it() {
+        assert!(parse_held_lease(&persisted_in("a\n"), Ok("a".to_owned())).is_some());
+        assert!(parse_held_lease(&persisted_in("a\n"), Ok("b".to_owned())).is_none());
+    }
+
+    /// An older agent persisted an empty id if it could not read one.
+    #[test]
+    fn held_lease_is_not_restored_if_the_boot_id_is_unreadable() {
+        assert!(parse_held_lease(&persisted_in(""), Err(io::ErrorKind::PermissionDenied.into())).is_none());
+    }
 }

@@ -2,9 +2,9 @@
 //!
 //! [`task::Reconciler`] is the loop and owns the observed state. Each of its components owns its own state and
 //! background jobs: [`step_runner`] performs what the pure [`state_machine`] decides, [`schedule`] times the periodic
-//! passes, [`children`] holds the supervisors, [`server_monitor`] detects hung servers, [`diagnosis`] explains why the
-//! engine is not running, [`shutdown`] decides when to exit, and [`publish`] publishes the health [`checks`] in a
-//! [`crate::node::NodeStatus`] for the rest of the agent to read.
+//! passes, [`children`] holds the supervisors, [`server_monitor`] detects hung servers, [`engine_guard`] says whether the
+//! engine may run, [`diagnosis`] explains why it is not running, [`shutdown`] decides when to exit, and [`publish`]
+//! publishes the health [`checks`] in a [`crate::node::NodeStatus`] for the rest of the agent to read.
 //!
 //! The [`steps`] make most changes to the node. These components act independently, so consider them when you reason
 //! about concurrent changes:
@@ -27,6 +27,7 @@ mod crash_cause;
 mod diagnosis;
 mod disk_guard;
 mod disk_space;
+mod engine_guard;
 pub mod event_log;
 mod events;
 mod host_changes;

@@ -20,6 +20,7 @@ use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
 use crate::reconciler::diagnosis::EngineExitDiagnoser;
 use crate::reconciler::disk_guard::{DiskGuardInputs, FullDiskGuard};
+use crate::reconciler::engine_guard::{EngineGuardEvent, stop_reason};
 use crate::reconciler::host_changes::HostChangeDetector;
 use crate::reconciler::inbox::{InboxMessage, ReconcilerInbox};
 use crate::reconciler::kernel_events::HostChange;
@@ -101,7 +102,7 @@ impl Reconciler {
     pub async fn run(mut self, mut inbox: ReconcilerInbox) -> StopOrReloadSignal {
         let mut timers = ReconcilerTimers::normal(self.settings.poll_interval);
         self.systemd.notify_ready();
-        self.stop_engine_if_removed();
+        self.guard_engine(EngineGuardEvent::AgentStarted);
 
         loop {
             self.adjust_timers(&mut timers);
@@ -377,13 +378,7 @@ impl Reconciler {
             self.children.engine.retry_now();
         }
 
-        self.stop_engine_if_removed();
-        if name == ReconcileStepName::DataDir
-            && self.observed.vanished_store.is_some_and(|store| store.must_stop)
-        {
-            let reason = "its store has vanished".to_owned();
-            self.children.engine.set_desired(ChildProcessControlRequest::Stop { reason });
-        }
+        self.guard_engine(EngineGuardEvent::StepChecked(name));
         self.publisher.publish_observed(&self.observed);
         self.steps.record_check(name, outcome.result, &self.observed);
     }
@@ -397,10 +392,9 @@ impl Reconciler {
         }
     }
 
-    /// Stops the engine if the node was removed on purpose, regardless of the state of the other reconcile steps.
-    fn stop_engine_if_removed(&self) {
-        if let Some(removed_at) = &self.observed.share.removed_at {
-            let reason = format!("the node was removed from the forest at {removed_at}");
+    /// Stops the engine if it must not run, regardless of the state of the reconcile steps.
+    fn guard_engine(&self, event: EngineGuardEvent) {
+        if let Some(reason) = stop_reason(&self.observed, event) {
             self.children.engine.set_desired(ChildProcessControlRequest::Stop { reason });
         }
     }
@@ -429,12 +423,7 @@ impl Reconciler {
             return;
         }
 
-        if let Some(fault) = &fault {
-            // The next write may fail, so there is no time for the gate, a drain or a pass that may hang on the share.
-            self.children
-                .engine
-                .set_desired(ChildProcessControlRequest::Stop { reason: fault.message.clone() });
-        } else {
+        if fault.is_none() {
             // Any step may have failed for lack of space.
             for &step in ReconcileStepName::ALL {
                 self.steps.reset_backoff(step);
@@ -442,6 +431,7 @@ impl Reconciler {
         }
 
         self.observed.full_disk = fault;
+        self.guard_engine(EngineGuardEvent::DiskChanged);
         self.publisher.publish_observed(&self.observed);
         self.reconcile_now();
     }
@@ -452,9 +442,7 @@ impl Reconciler {
         }
         let is_engine_start =
             child == ChildProcessName::Engine && !matches!(desired, ChildProcessControlRequest::Stop { .. });
-        // Ignore a request that was made before the node was removed or its disk became full.
-        let may_engine_run = self.observed.share.removed_at.is_none() && self.observed.full_disk.is_none();
-        if !is_engine_start || may_engine_run {
+        if !is_engine_start || stop_reason(&self.observed, EngineGuardEvent::StartRequested).is_none() {
             self.children.get(child).set_desired(desired);
         }
     }

@@ -13,8 +13,7 @@ use jiff::Timestamp;
 use crate::config::AgentSettings;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::plan::{
-    LocalQuorumWitnessState, MembershipPlan, MembershipPlanInputs, QuorumWitnessPlan, plan_membership,
-    witness_assignment_for,
+    LocalQuorumWitnessState, MembershipPlan, MembershipPlanInputs, plan_membership, witness_assignment_for,
 };
 use crate::node::ObservedClusterMember;
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
@@ -65,7 +64,7 @@ impl MembershipPlanWithInputs {
         let store = store::classify(&settings.engine.data_dir)?;
 
         let view = &observed.cluster.view;
-        let mut plan = plan_membership(&MembershipPlanInputs {
+        let plan = plan_membership(&MembershipPlanInputs {
             local_node: settings.node.as_str(),
             nodes: &nodes,
             record: record.as_ref(),
@@ -74,6 +73,8 @@ impl MembershipPlanWithInputs {
             store,
             engine_running: observed.engine.pid().is_some(),
             witness: LocalQuorumWitnessState { running: observed.witness.active, has_store },
+            peer_runs_nimsforest: !peer_set.peers.is_empty()
+                && observed.nimsforest.is_standby_node(settings, &observed.share),
             peer_reports_leader: view.peer_reported_leader.is_some(),
             stale_slot_holders: &stale,
             bootstrap_peer_overdue: record.as_ref().is_some_and(is_bootstrap_peer_overdue),
@@ -81,16 +82,6 @@ impl MembershipPlanWithInputs {
                 && view.responding_pid == observed.engine.pid(),
             group: view.meta_group.as_ref(),
         });
-
-        let has_peers = !peer_set.peers.is_empty();
-        if plan.witness == QuorumWitnessPlan::AssignHere
-            && has_peers
-            && observed.nimsforest.is_standby_node(settings, &observed.share)
-        {
-            // With fewer than three nodes, all data is on the node that runs NimsForest, so the witness belongs there
-            // too.
-            plan.witness = QuorumWitnessPlan::NoChange;
-        }
 
         let founder =
             peer_set.peers.iter().find(|node| plan.bootstrap_founder.as_deref() == Some(node.id.as_str()));

@@ -50,6 +50,8 @@ pub struct MembershipPlanInputs<'a> {
     pub store: JetStreamStoreContentKind,
     pub engine_running: bool,
     pub witness: LocalQuorumWitnessState,
+    /// Whether this node has peers, and is a standby node of NimsForest.
+    pub peer_runs_nimsforest: bool,
     /// Whether another node reports a meta leader.
     pub peer_reports_leader: bool,
     /// Nodes with a join slot (a turn to join the meta group) that have been unreachable for a long time or have held
@@ -477,7 +479,7 @@ fn plan_witness(
         } else if should_fall_back_to_witness(inputs, record) {
             QuorumWitnessPlan::BootstrapWithWitness(record.bootstrap_peer().map(str::to_owned))
         } else if needs_witness && inputs.group.is_some() {
-            QuorumWitnessPlan::AssignHere
+            plan_witness_assignment(inputs)
         } else {
             QuorumWitnessPlan::Absent
         };
@@ -488,7 +490,7 @@ fn plan_witness(
         .as_ref()
         .is_some_and(|leaving| leaving.node == assignment.node && leaving.witness.is_none());
     if needs_witness && host_is_leaving && inputs.is_fresh && inputs.group.is_some() {
-        return QuorumWitnessPlan::AssignHere;
+        return plan_witness_assignment(inputs);
     }
     if assignment.node != inputs.local_node {
         return if inputs.is_fresh { QuorumWitnessPlan::Absent } else { QuorumWitnessPlan::NoChange };
@@ -512,6 +514,12 @@ fn plan_witness(
         return QuorumWitnessPlan::Run(assignment);
     }
     plan_witness_start(inputs, record, engine, assignment)
+}
+
+/// Plans a witness that needs a host. With fewer than three nodes, all of NimsForest's data is on the node that runs it,
+/// so the witness belongs there too.
+fn plan_witness_assignment(inputs: &MembershipPlanInputs<'_>) -> QuorumWitnessPlan {
+    if inputs.peer_runs_nimsforest { QuorumWitnessPlan::NoChange } else { QuorumWitnessPlan::AssignHere }
 }
 
 /// Plans a witness that is assigned to this node but is not running.

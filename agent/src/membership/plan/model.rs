@@ -240,6 +240,7 @@ impl ForestPropertyTestModel {
                 running: witness.is_some_and(|server| server.running),
                 has_store: witness.is_some_and(|server| server.has_store),
             },
+            peer_runs_nimsforest: false,
             peer_reports_leader: has_leader && has_running_peer,
             stale_slot_holders: &stale,
             bootstrap_peer_overdue: self.bootstrap_peer_overdue,

@@ -31,6 +31,7 @@ struct MembershipPlannerTestInputs {
     store: JetStreamStoreContentKind,
     engine_running: bool,
     witness: LocalQuorumWitnessState,
+    peer_runs_nimsforest: bool,
     peer_reports_leader: bool,
     slot_is_stale: bool,
     local_reports_leader: bool,
@@ -50,6 +51,7 @@ impl MembershipPlannerTestInputs {
             store: self.store,
             engine_running: self.engine_running,
             witness: self.witness,
+            peer_runs_nimsforest: self.peer_runs_nimsforest,
             peer_reports_leader: self.peer_reports_leader,
             stale_slot_holders: &stale,
             bootstrap_peer_overdue: false,
@@ -68,6 +70,7 @@ impl MembershipPlannerTestInputs {
             store: JetStreamStoreContentKind::Empty,
             engine_running: false,
             witness: LocalQuorumWitnessState::default(),
+            peer_runs_nimsforest: false,
             peer_reports_leader: false,
             slot_is_stale: false,
             local_reports_leader: false,
@@ -373,6 +376,17 @@ fn cluster_that_shrinks_below_three_nodes_gets_a_quorum_witness_again() {
 }
 
 #[test]
+fn nimsforest_standby_node_leaves_a_new_witness_to_the_active_node() {
+    let standby = MembershipPlannerTestInputs {
+        nodes: names(2),
+        record: Some(record(None)),
+        peer_runs_nimsforest: true,
+        ..MembershipPlannerTestInputs::healthy_with_witness(3)
+    };
+    assert_eq!(standby.plan().witness, QuorumWitnessPlan::NoChange);
+}
+
+#[test]
 fn missing_quorum_witness_store_with_stale_cluster_state_is_an_error_only_without_a_leader() {
     // The cached record predates the witness's removal, its store is deleted, and the share is unreachable.
     let scenario = MembershipPlannerTestInputs {
@@ -486,6 +500,7 @@ fn scenarios() -> impl Strategy<Value = MembershipPlannerTestInputs> {
                 store,
                 engine_running,
                 witness: LocalQuorumWitnessState { running, has_store },
+                peer_runs_nimsforest: false,
                 peer_reports_leader,
                 slot_is_stale,
                 local_reports_leader,

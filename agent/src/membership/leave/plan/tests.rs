@@ -248,6 +248,7 @@ impl ForestPropertyTestModel {
                 running: self.up.contains(&witness_name),
                 has_store: self.stored.contains(&witness_name),
             },
+            peer_runs_nimsforest: false,
             peer_reports_leader: group.is_some(),
             stale_slot_holders: &BTreeSet::new(),
             local_reports_leader: group.is_some(),

@@ -149,16 +149,13 @@ pub(super) fn plan_restore(
     request: &PlanRestore,
     caller: &RpcCaller,
 ) -> Result<RestorePlan, AgentCliCommandError> {
-    let PlanRestore { snapshots, location, overwrite, resume } = request;
+    let PlanRestore { snapshots, location, .. } = request;
     run_cancellable(&caller.cancel, async {
         let repository = open_location(settings, location)?;
         let open_file = file_opener(repository.as_ref(), caller);
         let records = EncryptedSnapshots::new(snapshots, open_file).read_records()?;
         let nats = connect(settings, Reason::RestoreRefused).await?;
-        Ok(server_access::prepare_restore(settings, &nats, &records, *overwrite, *resume)
-            .await?
-            .plan()
-            .clone())
+        Ok(server_access::prepare_restore(settings, &nats, &records, request).await?.plan().clone())
     })
 }
 
@@ -168,7 +165,7 @@ pub(super) fn restore(
     request: &Restore,
     caller: &RpcCaller,
 ) -> Result<RestoreReport, AgentCliCommandError> {
-    let PlanRestore { snapshots, location, overwrite, resume } = &request.planned;
+    let PlanRestore { snapshots, location, .. } = &request.planned;
     let cancel = &caller.cancel;
     let restore = async {
         let document = &require_document(settings)?;
@@ -181,7 +178,7 @@ pub(super) fn restore(
             let records = source.read_records()?;
             until_cancelled(
                 cancel,
-                server_access::prepare_restore(settings, &nats, &records, *overwrite, *resume),
+                server_access::prepare_restore(settings, &nats, &records, &request.planned),
             )
             .await?
         };

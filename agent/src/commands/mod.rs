@@ -58,7 +58,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use self::output::{print_diagnostic, print_json};
-use self::suggestions::AgentSuggestionContext;
+use self::suggestions::{AgentSuggestionContext, InvokingUser};
 use crate::application_ports::ApplicationPorts;
 use crate::cli::{AgentCli, AgentCliSubcommand, BackupSubcommand};
 use crate::config::{AgentSettings, ConfigError};
@@ -188,14 +188,13 @@ fn dispatch(cli: &AgentCli, environment: &ProcessEnv) -> CommandResult {
 
     // JSON is read by programs, whose users may be on another machine.
     if !common.json {
-        let is_root = rustix::process::geteuid().is_root();
-        let context = AgentSuggestionContext::new(
-            settings.forest.as_str(),
-            &common.config,
-            environment.is_under_sudo,
-            is_root,
-        )
-        .with_client_address(settings.listen.client);
+        let user = match rustix::process::geteuid().is_root() {
+            true if environment.is_under_sudo => InvokingUser::RootThroughSudo,
+            true => InvokingUser::Root,
+            false => InvokingUser::Unprivileged,
+        };
+        let context = AgentSuggestionContext::new(settings.forest.as_str(), &common.config, user)
+            .with_client_address(settings.listen.client);
         let registry = RegistryCache::new(&settings).registry();
         output::set_suggestion_context(context.with_registry(registry.as_deref()));
     }

@@ -13,6 +13,14 @@ use forest_core::registry::Registry;
 
 use crate::cli::DEFAULT_CONFIG_PATH;
 
+/// The user who has run forest-agent.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum InvokingUser {
+    Root,
+    RootThroughSudo,
+    Unprivileged,
+}
+
 /// What a suggested command needs in order to work for this user.
 #[derive(Debug)]
 pub(super) struct AgentSuggestionContext {
@@ -27,12 +35,16 @@ pub(super) struct AgentSuggestionContext {
 }
 
 impl AgentSuggestionContext {
-    pub(super) fn new(forest: &str, config: &Path, is_under_sudo: bool, is_root: bool) -> Self {
+    pub(super) fn new(forest: &str, config: &Path, user: InvokingUser) -> Self {
         let is_system_node = config == Path::new(DEFAULT_CONFIG_PATH);
         Self {
             forest: forest.to_owned(),
             config: if is_system_node { None } else { Some(config.display().to_string()) },
-            needs_sudo: if is_root { is_under_sudo } else { is_system_node },
+            needs_sudo: match user {
+                InvokingUser::Root => false,
+                InvokingUser::RootThroughSudo => true,
+                InvokingUser::Unprivileged => is_system_node,
+            },
             is_unmanaged: false,
             client_address: None,
         }
@@ -82,7 +94,11 @@ mod tests {
         let message = "run `morpheus shrink grove n2`";
         let adapt = |registry: &str| {
             let registry = Registry::parse(registry.as_bytes()).unwrap();
-            let context = AgentSuggestionContext::new("grove", DEFAULT_CONFIG_PATH.as_ref(), true, true);
+            let context = AgentSuggestionContext::new(
+                "grove",
+                DEFAULT_CONFIG_PATH.as_ref(),
+                InvokingUser::RootThroughSudo,
+            );
             context.with_registry(Some(&registry)).adapt(message)
         };
         assert_eq!(adapt(r#"{"forests": {"grove": {"members": ["n2"]}}}"#), message);
@@ -91,7 +107,8 @@ mod tests {
 
     #[test]
     fn nats_command_reaches_this_node_whichever_context_is_selected() {
-        let context = AgentSuggestionContext::new("grove", DEFAULT_CONFIG_PATH.as_ref(), true, true);
+        let context =
+            AgentSuggestionContext::new("grove", DEFAULT_CONFIG_PATH.as_ref(), InvokingUser::RootThroughSudo);
         let adapted =
             context.with_client_address(([127, 1, 1, 1], 4222).into()).adapt("run `nats stream purge A`");
         assert_eq!(adapted, "run `nats stream purge A --no-context --server 127.1.1.1:4222`");
@@ -99,13 +116,13 @@ mod tests {
 
     #[test]
     fn suggestion_has_sudo_and_the_config_option_only_if_the_user_needs_them() {
-        for (config, is_under_sudo, is_root, expected) in [
-            (DEFAULT_CONFIG_PATH, false, true, "forest-agent restart"),
-            (DEFAULT_CONFIG_PATH, true, true, "sudo forest-agent restart"),
-            (DEFAULT_CONFIG_PATH, false, false, "sudo forest-agent restart"),
-            ("a.yaml", false, false, "forest-agent restart --config a.yaml"),
+        for (config, user, expected) in [
+            (DEFAULT_CONFIG_PATH, InvokingUser::Root, "forest-agent restart"),
+            (DEFAULT_CONFIG_PATH, InvokingUser::RootThroughSudo, "sudo forest-agent restart"),
+            (DEFAULT_CONFIG_PATH, InvokingUser::Unprivileged, "sudo forest-agent restart"),
+            ("a.yaml", InvokingUser::Unprivileged, "forest-agent restart --config a.yaml"),
         ] {
-            let context = AgentSuggestionContext::new("grove", config.as_ref(), is_under_sudo, is_root);
+            let context = AgentSuggestionContext::new("grove", config.as_ref(), user);
             assert_eq!(
                 context.adapt("run `forest-agent restart` or `morpheus node restart FOREST`"),
                 format!("run `{expected}` or `morpheus node restart grove`")

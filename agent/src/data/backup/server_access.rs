@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_core::rpc::PlanRestore;
 use forest_core::streams::restore::SnapshotVerification;
 use forest_jetstream::client::{AccountLogins, NatsClient};
 use forest_jetstream::monitor::MonitoringClient;
@@ -46,15 +47,14 @@ pub async fn prepare_restore(
     settings: &AgentSettings,
     nats: &NatsClient,
     records: &[StreamBackupRecord],
-    overwrite: bool,
-    is_resumed: bool,
+    request: &PlanRestore,
 ) -> Result<PreparedRestore, Fault> {
     let refusal =
         |cause: String| Fault::new(Reason::RestoreRefused, format!("failed to plan the restore: {cause}"));
     let monitor = MonitoringClient::new(CONNECT_TIMEOUT).map_err(|err| refusal(err.to_string()))?;
     let varz = monitor.varz(settings.listen.monitor).await.map_err(|err| refusal(err.to_string()))?;
     let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
-    restore::prepare_restore(nats.clone(), observer, varz, records, overwrite, is_resumed).await
+    restore::prepare_restore(nats.clone(), observer, varz, records, request.overwrite, request.resume).await
 }
 
 /// Restores each of `records` into a temporary server, which runs `server_binary` in a private directory within

@@ -159,7 +159,7 @@ impl ReplicaCountRestorer {
     async fn restore_continuously(&self, new_work: &Notify) {
         let mut status_updates = self.context.status_updates.clone();
         let mut reported_failures = BTreeMap::new();
-        let mut backoff = SETTLE_DELAY;
+        let mut unfinished_passes = 0;
 
         loop {
             let membership = self.membership(&Arc::clone(&status_updates.borrow_and_update()));
@@ -169,8 +169,8 @@ impl ReplicaCountRestorer {
             if let Some(membership) = &membership
                 && !Box::pin(self.restore(membership, &mut reported_failures)).await
             {
-                interval = backoff;
-                backoff = (backoff * 2).min(SCALED_DOWN_INTERVAL);
+                interval = scaled_down_interval(unfinished_passes);
+                unfinished_passes += 1;
             }
 
             let change = status_updates.wait_for(|node_status| self.membership(node_status) != membership);
@@ -181,7 +181,7 @@ impl ReplicaCountRestorer {
                 }
             };
             match timeout(interval, is_woken).await {
-                Ok(true) => backoff = SETTLE_DELAY,
+                Ok(true) => unfinished_passes = 0,
                 Ok(false) => return,
                 Err(_) => {}
             }
@@ -334,6 +334,11 @@ fn may_have_journals(inventory: &StreamInventory) -> bool {
         })
 }
 
+/// Returns the interval after a pass that has left work, as `earlier_passes` before it have.
+fn scaled_down_interval(earlier_passes: u32) -> Duration {
+    (0..earlier_passes).fold(SETTLE_DELAY, |interval, _| (interval * 2).min(SCALED_DOWN_INTERVAL))
+}
+
 #[cfg(test)]
 mod tests {
     use forest_core::streams::replica_count::ReplicaSetting;
@@ -368,5 +373,11 @@ mod tests {
             may_be_running: false,
         });
         assert_eq!(settled().count_goal(&inventory.streams[0], &inventory), Some(Unchanged));
+    }
+
+    #[test]
+    fn interval_between_unfinished_passes_doubles_up_to_30_seconds() {
+        let intervals = [0, 1, 2, 3, 4, 500].map(|passes| scaled_down_interval(passes).as_secs());
+        assert_eq!(intervals, [2, 4, 8, 16, 30, 30]);
     }
 }

@@ -544,9 +544,8 @@ mod tests {
     #[test]
     fn reconciler_retry_delay_doubles_up_to_the_maximum() {
         let initial = Duration::from_secs(5);
-        assert_eq!(retry_delay(initial, 1, 0.0), Duration::from_secs(5));
-        assert_eq!(retry_delay(initial, 3, 0.0), Duration::from_secs(20));
-        assert_eq!(retry_delay(initial, 500, 0.0), MAX_RETRY_DELAY);
+        let delays = [0, 1, 2, 3, 4, 5, 500].map(|failures| retry_delay(initial, failures, 0.0).as_secs());
+        assert_eq!(delays, [5, 5, 10, 20, 40, 60, 60]);
         assert_eq!(retry_delay(initial, 500, 1.0), MAX_RETRY_DELAY.mul_f64(0.75));
     }
 

@@ -54,4 +54,12 @@ mod tests {
         assert_eq!(run_against_dropping_server(INITIAL_HEDGE_DELAY / 2).await, (true, INITIAL_HEDGE_DELAY));
         assert_eq!(run_against_dropping_server(REQUEST_TIMEOUT * 9).await, (false, REQUEST_TIMEOUT));
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn delay_between_attempts_doubles() {
+        for (drop_millis, answered_at) in [(1, 150), (151, 450), (451, 1050)] {
+            let result = run_against_dropping_server(Duration::from_millis(drop_millis)).await;
+            assert_eq!(result, (true, Duration::from_millis(answered_at)));
+        }
+    }
 }

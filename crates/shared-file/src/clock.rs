@@ -62,9 +62,9 @@ mod tests {
     #[test]
     fn backoff_doubles_up_to_the_maximum_with_jitter() {
         let clock = VirtualClock::new(Timestamp::UNIX_EPOCH);
-        let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(4));
+        let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(100));
         let mut last = Duration::ZERO;
-        for limit in [1, 2, 4, 4] {
+        for limit in [1, 2, 4, 8, 16, 32, 64, 100, 100, 100] {
             backoff.wait(&clock);
             let delay = clock.boottime() - last;
             last = clock.boottime();

@@ -301,3 +301,21 @@ fn wrong_clock_causes_neither_a_burst_of_orders_nor_a_long_pause() {
 
     assert_eq!(state.next_attempt_at(&goal, START), START + LIFETIME / 2);
 }
+
+#[test]
+fn retry_delay_doubles_up_to_a_limit_that_is_lower_for_a_local_failure() {
+    for (reason, expected) in [
+        (Reason::AcmeNameUnresolved, [5, 10, 15, 15, 15, 15]),
+        (Reason::LocalState, [5, 10, 20, 640, 900, 900]),
+    ] {
+        let mut state = AcmeState::default();
+        state.record_failure(&Fault::new(reason, "failed").into(), START);
+
+        let delays = [1, 2, 3, 8, 9, u32::MAX].map(|count| {
+            state.attempts = Some((count, START));
+            state.retry_time().unwrap().duration_since(START).as_secs()
+        });
+
+        assert_eq!(delays, expected, "{reason:?}");
+    }
+}

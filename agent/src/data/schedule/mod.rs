@@ -241,6 +241,6 @@ mod tests {
     fn nodes_start_in_the_order_of_their_rank_and_retries_slow_down_to_the_interval() {
         let minutes = |rank, attempts| start_delay(Duration::from_hours(6), rank, attempts).as_secs() / 60;
         assert_eq!([0, 1, 2].map(|rank| minutes(rank, 0)), [0, 1, 2]);
-        assert_eq!([1, 2, 3, 500].map(|attempts| minutes(0, attempts)), [1, 2, 4, 360]);
+        assert_eq!([1, 2, 3, 9, 10, 500].map(|attempts| minutes(0, attempts)), [1, 2, 4, 256, 360, 360]);
     }
 }

@@ -106,8 +106,8 @@ mod tests {
     #[test]
     fn health_probe_interval_during_cluster_changes_starts_at_50_ms_and_backs_off() {
         let interval = |fast_probes| fast_probe_interval(fast_probes, Duration::ZERO);
-        assert_eq!(interval(1), MIN_PROBE_INTERVAL);
-        assert_eq!(interval(FAST_PROBE_BACKOFF_THRESHOLD), MIN_PROBE_INTERVAL * 2);
+        let millis = [0, 19, 20, 39, 40, 200].map(|fast_probes| interval(fast_probes).as_millis());
+        assert_eq!(millis, [50, 50, 100, 100, 200, 51_200]);
         assert!((1..80).map(interval).sum::<Duration>() > Duration::from_secs(10));
         assert_eq!(interval(u32::MAX), MIN_PROBE_INTERVAL.saturating_mul(u32::MAX));
     }

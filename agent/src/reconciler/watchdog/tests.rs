@@ -264,3 +264,18 @@ proptest! {
         prop_assert!((10..40).contains(&restarts), "{restarts}");
     }
 }
+
+#[test]
+fn restart_delay_after_a_store_failure_doubles_up_to_an_hour() {
+    for (restarts, delay) in [(0, 5), (1, 10), (2, 20), (9, 2560), (10, 3600), (u32::MAX, 3600)] {
+        let start = Instant::now();
+        let mut watchdog = started_watchdog(HANG_TIMEOUT, start);
+        watchdog.restarts = restarts;
+        watchdog.record_disk_space(FreeDiskSpaceLevel::Full, start);
+        watchdog.record_disk_space(FreeDiskSpaceLevel::Sufficient, start);
+        watchdog.record_write_failure(PID, start);
+
+        assert!(watchdog.detect_hang(start + secs(delay - 1)).is_none(), "{restarts}");
+        assert!(watchdog.detect_hang(start + secs(delay)).is_some(), "{restarts}");
+    }
+}

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
-use forest_basics::time::rfc3339;
+use forest_basics::time::{doubling_delay, rfc3339};
 use forest_core::health::{AcmeCertificateReport, AcmeFailure, AcmeReport};
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -178,8 +178,10 @@ impl AcmeState {
             _ => MAX_RETRY_DELAY,
         };
 
-        let delay = INITIAL_RETRY_DELAY.saturating_mul(2_i32.saturating_pow(count.saturating_sub(1)));
-        Some(attempted_at + delay.min(self.fit_to_lifetime(limit)))
+        let limit = self.fit_to_lifetime(limit).unsigned_abs();
+        Some(
+            attempted_at + doubling_delay(INITIAL_RETRY_DELAY.unsigned_abs(), count.saturating_sub(1), limit),
+        )
     }
 
     fn requested_time(&self) -> Option<Timestamp> {

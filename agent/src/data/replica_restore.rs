@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::time::doubling_delay;
 use forest_basics::wait::Poller;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::signed_document::MemberState;
@@ -336,7 +337,7 @@ fn may_have_journals(inventory: &StreamInventory) -> bool {
 
 /// Returns the interval after a pass that has left work, as `earlier_passes` before it have.
 fn scaled_down_interval(earlier_passes: u32) -> Duration {
-    (0..earlier_passes).fold(SETTLE_DELAY, |interval, _| (interval * 2).min(SCALED_DOWN_INTERVAL))
+    doubling_delay(SETTLE_DELAY, earlier_passes, SCALED_DOWN_INTERVAL)
 }
 
 #[cfg(test)]

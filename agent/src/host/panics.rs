@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_basics::time::doubling_delay;
 use forest_host::signals::StopOrReloadSignal;
 use forest_shared_file::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};
@@ -99,7 +100,7 @@ fn record_panic(settings: &AgentSettings, now: Duration) -> Duration {
     let file = AgentStateFile::<PanicHistory>::new(settings);
     let reload_delay = match file.read() {
         Some(last) if now.abs_diff(last.occurred_at) < HISTORY_RESET_AFTER => {
-            last.reload_delay.saturating_mul(2).clamp(INITIAL_RELOAD_DELAY, MAX_RELOAD_DELAY)
+            doubling_delay(last.reload_delay, 1, MAX_RELOAD_DELAY).max(INITIAL_RELOAD_DELAY)
         }
         _ => INITIAL_RELOAD_DELAY,
     };

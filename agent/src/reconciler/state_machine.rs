@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::storage_box::login_retry_delay;
+use forest_basics::time::doubling_delay;
 use forest_core::health::ReconcileStepName;
 
 use crate::reconciler::steps::{ReconcileStepSyncStatus, dependencies_of};
@@ -326,8 +327,8 @@ impl ReconcileStateMachine {
 /// Returns the retry delay: `initial`, doubled for each further failure and capped at [`MAX_RETRY_DELAY`]. Jitter
 /// shortens it by up to a quarter.
 fn retry_delay(initial: Duration, failures: u32, jitter: f64) -> Duration {
-    let doubled = initial.saturating_mul(1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX));
-    doubled.min(MAX_RETRY_DELAY).mul_f64(1.0 - 0.25 * jitter.clamp(0.0, 1.0))
+    let doubled = doubling_delay(initial, failures.saturating_sub(1), MAX_RETRY_DELAY);
+    doubled.mul_f64(1.0 - 0.25 * jitter.clamp(0.0, 1.0))
 }
 
 #[cfg(test)]

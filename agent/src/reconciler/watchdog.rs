@@ -13,6 +13,7 @@
 
 use std::time::{Duration, Instant};
 
+use forest_basics::time::doubling_delay;
 use forest_jetstream::liveness::{LivenessProbeResult, PortProbeResult};
 
 use crate::node::{DetectedServerHang, MAX_PROBE_DURATION, NatsServerHangKind};
@@ -221,8 +222,7 @@ impl ServerHangWatchdog {
             return Some(NatsServerHangKind::Unresponsive);
         }
 
-        let restart_delay =
-            INITIAL_RESTART_DELAY.saturating_mul(2u32.saturating_pow(self.restarts)).min(MAX_RESTART_DELAY);
+        let restart_delay = doubling_delay(INITIAL_RESTART_DELAY, self.restarts, MAX_RESTART_DELAY);
         // A restart does not help while the disk has no free space.
         let space_available_since = self.space_available_since?;
         let has_delay_elapsed = |since: Option<Instant>| {

@@ -1,4 +1,5 @@
-//! Formats timestamps for all files and reports (RFC 3339, UTC, whole seconds), and formats and parses durations.
+//! Formats timestamps for all files and reports (RFC 3339, UTC, whole seconds), formats and parses durations, and
+//! computes the delays that double.
 
 use std::time::Duration;
 
@@ -90,6 +91,15 @@ pub fn round_to_seconds(time: Timestamp) -> Timestamp {
     time.round(Unit::Second).unwrap_or(time)
 }
 
+/// Returns `initial`, doubled `doublings` times, or `max` if that is shorter.
+///
+/// This is for callers that count their failures themselves, and add their own jitter. A loop that only retries one
+/// request uses `backon`, whose delays are an iterator and cannot be computed from a count.
+#[must_use]
+pub fn doubling_delay(initial: Duration, doublings: u32, max: Duration) -> Duration {
+    initial.saturating_mul(2_u32.saturating_pow(doublings)).min(max)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -135,5 +145,14 @@ mod tests {
         let time: Timestamp = "2026-11-22T20:16:55.123456Z".parse().unwrap();
         assert_eq!(rfc3339(time), "2026-11-22T20:16:55Z");
         assert_eq!(format_compact(time), "20261122T201655Z");
+    }
+
+    #[test]
+    fn delay_doubles_up_to_its_limit_and_does_not_overflow() {
+        let second = Duration::from_secs(1);
+        let delays =
+            [0, 1, 5, 6, u32::MAX].map(|doublings| doubling_delay(second, doublings, 60 * second).as_secs());
+        assert_eq!(delays, [1, 2, 32, 60, 60]);
+        assert_eq!(doubling_delay(Duration::MAX, 1, Duration::MAX), Duration::MAX);
     }
 }

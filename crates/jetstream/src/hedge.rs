@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use forest_basics::time::doubling_delay;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::timeout;
 
@@ -21,7 +22,7 @@ pub async fn hedge_request<F: Future>(send: impl Fn() -> F) -> F::Output {
         if let Ok(Some(response)) = timeout(delay, attempts.next()).await {
             return response;
         }
-        delay = delay.saturating_mul(2);
+        delay = doubling_delay(delay, 1, Duration::MAX);
     }
 }
 

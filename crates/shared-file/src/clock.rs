@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forest_basics::platform;
+use forest_basics::time::doubling_delay;
 use jiff::Timestamp;
 
 /// The time operations that the registry's update algorithm needs.
@@ -50,7 +51,7 @@ impl Backoff {
     /// Sleeps for the next backoff delay.
     pub(super) fn wait(&mut self, clock: &dyn Clock) {
         clock.sleep(self.next.mul_f64(rand::random_range(0.5..1.5)));
-        self.next = (self.next * 2).min(self.max);
+        self.next = doubling_delay(self.next, 1, self.max);
     }
 }
 

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::reason::HealthStatus;
+use forest_basics::time::doubling_delay;
 use forest_core::health::HealthCheckName;
 use forest_core::signed_document::ClosedPorts;
 use jiff::Timestamp;
@@ -106,7 +107,7 @@ fn start_delay(every: Duration, rank: usize, attempts: u32) -> Duration {
     let step = (every / 2).min(MAX_TAKEOVER_DELAY);
     match attempts.checked_sub(1) {
         None => step.saturating_mul(u32::try_from(rank).unwrap_or(u32::MAX)),
-        Some(retries) => step.saturating_mul(2_u32.saturating_pow(retries)).min(every),
+        Some(retries) => doubling_delay(step, retries, every),
     }
 }
 

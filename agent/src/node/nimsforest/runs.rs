@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_basics::time::doubling_delay;
 use forest_core::health::NimsforestStartResult;
 use forest_jetstream::error::NatsServerRequestError;
 
@@ -229,9 +230,8 @@ impl NimsforestRunHistory {
     /// Returns the earliest time for NimsForest's next start, or `None` for no delay. The first failure causes no
     /// delay, and further ones back off exponentially.
     pub fn next_start_at(&self) -> Option<Instant> {
-        let factor = 2_u32.checked_pow(self.failures.checked_sub(2)?).unwrap_or(u32::MAX);
         let (at, _) = self.last_exit.as_ref()?;
-        Some(*at + INITIAL_RESTART_DELAY.saturating_mul(factor).min(MAX_RESTART_DELAY))
+        Some(*at + doubling_delay(INITIAL_RESTART_DELAY, self.failures.checked_sub(2)?, MAX_RESTART_DELAY))
     }
 }
 

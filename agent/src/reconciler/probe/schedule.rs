@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_basics::time::doubling_delay;
 use forest_core::cluster_record::SharedClusterRecord;
 use forest_core::registry::PeerSet;
 use forest_core::signed_document::SignedDocumentVersion;
@@ -79,8 +80,8 @@ impl ClusterMembershipFingerprint {
 /// Returns the health probe interval after `fast_probes` consecutive fast probes, given the duration of the last one.
 /// Probing uses at most a third of a busy machine's time.
 pub(super) fn fast_probe_interval(fast_probes: u32, probe_duration: Duration) -> Duration {
-    let doubled = MIN_PROBE_INTERVAL
-        .saturating_mul(1u32.checked_shl(fast_probes / FAST_PROBE_BACKOFF_THRESHOLD).unwrap_or(u32::MAX));
+    let doubled =
+        doubling_delay(MIN_PROBE_INTERVAL, fast_probes / FAST_PROBE_BACKOFF_THRESHOLD, Duration::MAX);
     doubled.max(probe_duration.min(MAX_COUNTED_PROBE_DURATION) * 2)
 }
 

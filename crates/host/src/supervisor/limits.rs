@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use forest_basics::time::doubling_delay;
 use rustix::process::Signal;
 
 /// Timeouts and thresholds for supervising one child process.
@@ -35,8 +36,7 @@ impl SupervisorLimits {
     /// goes straight to the maximum, with jitter.
     #[must_use]
     pub fn backoff_delay(&self, attempt: u32, is_crash_loop: bool, jitter: f64) -> Duration {
-        let factor = 2u32.saturating_pow(attempt);
-        let base = self.backoff_initial.saturating_mul(factor).min(self.backoff_max);
+        let base = doubling_delay(self.backoff_initial, attempt, self.backoff_max);
         let base = if is_crash_loop { self.backoff_max } else { base };
         base.mul_f64(0.5 + jitter.clamp(0.0, 1.0)).clamp(self.backoff_initial, self.backoff_max)
     }

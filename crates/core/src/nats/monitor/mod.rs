@@ -12,7 +12,7 @@ mod jsz;
 mod metadata;
 mod packing;
 mod paging;
-mod retention;
+mod policies;
 mod server;
 mod stream;
 #[cfg(test)]
@@ -22,6 +22,6 @@ pub use consumer::*;
 pub use jsz::*;
 pub use metadata::JetStreamMetadata;
 pub use paging::JetStreamListPage;
-pub use retention::RetentionPolicy;
+pub use policies::RetentionPolicy;
 pub use server::*;
 pub use stream::*;

@@ -4,13 +4,15 @@
 //! common refusals of that rehearsal, and a test in `tests/tests/nats/morpheus/declarations.rs` compares them with it.
 
 use forest_core::nats::jetstream_config::StoreSizeLimit;
+use forest_core::nats::monitor::{DiscardPolicy, StorageType};
 use forest_core::nats::names::NODE_TAG_PREFIX;
 use forest_core::nats::subjects::{all_covered, find_overlap, subject_covers, subjects_overlap};
 use forest_core::spec::{
     AccountSpec, CONSUMER_FIELDS, DeclaredStream, FieldValues, ForestSpec, format_value,
 };
 use forest_core::streams::declared::DeclarationRefusal;
-use serde_json::Value;
+use serde::Deserialize as _;
+use serde_json::{Value, json};
 
 /// The subjects of the servers' own requests, each with the part of them that any stream may store.
 const API_SUBJECTS: [(&str, &[&str]); 4] =
@@ -104,7 +106,7 @@ fn check_stream(stream: DeclaredStream<'_>, config: &Value) -> Option<(&'static 
     let is_itself = |origin: &Value| {
         origin["name"] == stream.kind.stream_name(stream.name) && origin["external"].is_null()
     };
-    let discards_new = config["discard"] == "new";
+    let discards_new = config["discard"] == json!(DiscardPolicy::New);
     let origin_field = if has("mirror") { "mirror" } else { "sources" };
 
     first_broken(&[
@@ -146,8 +148,8 @@ fn check_stream(stream: DeclaredStream<'_>, config: &Value) -> Option<(&'static 
 
 /// Checks a stream against the nodes, and against the `limits` of its account.
 fn check_room(spec: &ForestSpec, config: &Value, limits: &Value) -> Option<(&'static str, String)> {
-    let (store_limit, stream_limit) = match config["storage"].as_str() {
-        Some("memory") => (spec.jetstream.max_memory_store, &limits["mem_max_stream_bytes"]),
+    let (store_limit, stream_limit) = match StorageType::deserialize(&config["storage"]) {
+        Ok(StorageType::Memory) => (spec.jetstream.max_memory_store, &limits["mem_max_stream_bytes"]),
         _ => (spec.jetstream.max_file_store, &limits["disk_max_stream_bytes"]),
     };
     let bytes = &config["max_bytes"];

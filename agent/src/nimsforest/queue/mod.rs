@@ -25,7 +25,7 @@ pub(crate) mod upkeep;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::nats::monitor::StreamConfig;
+use forest_core::nats::monitor::{DiscardPolicy, StreamConfig};
 use forest_core::streams::RIVER;
 use serde_json::json;
 
@@ -69,7 +69,7 @@ fn make_queue(config: &mut StreamConfig) {
     config.subjects = vec![EVENT_SUBJECTS.to_owned(), format!("{PARKED_PREFIX}>")];
     config.republish = Some(json!({"src": queued, "dest": notices, "headers_only": true}));
     config.other.insert(TRANSFORM_KEY.to_owned(), json!({"src": EVENT_SUBJECTS, "dest": queued}));
-    config.other.insert("discard".to_owned(), "new".into());
+    config.discard = Some(DiscardPolicy::New);
     config.max_age = 0;
     config.max_msgs = config.max_msgs.max(MAX_EVENTS);
 }

@@ -4,8 +4,9 @@
 //! effects were measured with 2.12.8 and 2.15.1, or follow from `updateWithAdvisory` and `updateConfig` in its source.
 
 use UpdateEffect::{ActsLater, Fixed, Harmless, InterruptsClients, LosesMessages};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::nats::monitor::DiscardPolicy;
 use crate::nats::monitor::RetentionPolicy;
 use crate::nats::subjects::all_covered;
 
@@ -156,7 +157,7 @@ pub(super) fn replicas(_: FieldUpdate<'_>) -> UpdateEffect {
 }
 
 pub(super) fn discard(update: FieldUpdate<'_>) -> UpdateEffect {
-    if update.new == "new" || update.tightens() {
+    if *update.new == json!(DiscardPolicy::New) || update.tightens() {
         InterruptsClients("messages are refused once the limit is reached")
     } else {
         LosesMessages(LossRisk::Displacement)

@@ -6,11 +6,13 @@ use forest_basics::binary::EngineKind;
 use forest_basics::binary_location::BinaryLocation;
 use forest_basics::size::format_bytes;
 use forest_basics::yaml::{ConfigField, ConfigProblem};
+use serde::Deserialize as _;
 
 use super::accounts::SHARING_KINDS;
 use super::{ClientProtocol, FieldValues, ForestSpec, MAX_NODES, MachineProviderKind, account_key};
 use crate::nats::account::DEFAULT_ACCOUNT;
 use crate::nats::jetstream_config::EMBEDDED_SERVER_RESTRICTION;
+use crate::nats::monitor::StorageType;
 use crate::nats::subjects::{find_overlap, subject_covers};
 
 /// Returns the first contradiction in `spec`, at the position that its key has in the file's `root` mapping.
@@ -110,7 +112,7 @@ fn check_limits(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
             let bytes = config["max_bytes"].as_u64().unwrap_or_default();
             let replicas =
                 config["num_replicas"].as_u64().unwrap_or(stream.spec.default_replicas(nodes) as u64);
-            let total = if config["storage"] == "memory" { "max_mem" } else { "max_file" };
+            let total = StorageType::deserialize(&config["storage"]).unwrap_or_default().account_limit_key();
             for (key, amount) in
                 [("max_streams", 1), (total, bytes.saturating_mul(replicas.min(nodes as u64)))]
             {

@@ -17,6 +17,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{InventoryCompleteness, InventoryStream, StreamInventory};
+use crate::nats::monitor::StorageType;
 
 /// Time for which a stream must stay behind. A leader that has lost its quorum claims to lead for up to ten seconds.
 const CONFIRMATION_DELAY: Duration = Duration::from_secs(12);
@@ -100,7 +101,7 @@ impl HighWaterMark {
     /// Returns the position of a file stream that works, according to its leader.
     fn of(stream: &InventoryStream, store_generations: &BTreeMap<String, String>) -> Option<Self> {
         let settings = stream.settings.as_ref()?;
-        if settings.storage != "file" || settings.mirror.is_some() || settings.restoring {
+        if settings.storage != StorageType::File || settings.mirror.is_some() || settings.restoring {
             return None;
         }
         let stores = stream.replication.replicas.iter().map(|replica| {

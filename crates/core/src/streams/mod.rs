@@ -44,7 +44,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::nats::monitor::RetentionPolicy;
+use crate::nats::monitor::{RetentionPolicy, StorageType};
 use crate::nats::quirks::ReplicaProtocol;
 
 pub use backlog::{BacklogTracker, MqttSessionKind, StuckBacklog};
@@ -247,7 +247,8 @@ pub struct StreamSettings {
     /// The stream's creation time, RFC 3339. A stream that was recreated under the same name has a later one.
     pub created: Option<String>,
     /// Either `file` or `memory`.
-    pub storage: String,
+    #[schemars(with = "String")]
+    pub storage: StorageType,
     /// One of `limits`, `interest` and `workqueue`.
     #[schemars(with = "String")]
     pub retention: RetentionPolicy,

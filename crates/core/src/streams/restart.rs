@@ -7,6 +7,7 @@ use super::{
     InventoryConsumer, InventoryReplica, InventoryStream, NodeStoreUsage, ReplicaState, ReplicationState,
     StreamInventory,
 };
+use crate::nats::monitor::StorageType;
 
 /// Number of consecutive inventories for which a running server that could not be read is waited for. It may host a
 /// leader with which a replica has to be compared.
@@ -64,7 +65,7 @@ impl InventoryStream {
     /// Returns whether the stream keeps its messages in memory.
     #[must_use]
     pub fn uses_memory_storage(&self) -> bool {
-        self.settings.as_ref().is_some_and(|settings| settings.storage == "memory")
+        self.settings.as_ref().is_some_and(|settings| settings.storage == StorageType::Memory)
     }
 
     /// Returns whether the stream's messages or a consumer's position are in memory, on however many nodes.

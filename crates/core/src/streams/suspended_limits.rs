@@ -4,10 +4,8 @@
 //! (measured with 2.15.1). Finished messages pile up meanwhile, and `discard: old` would remove the backlog to make room for
 //! them. The user's limits wait in the stream's metadata, like its [replica count](super::replica_count).
 
-use serde_json::Value;
-
 use super::InventoryStream;
-use crate::nats::monitor::StreamConfig;
+use crate::nats::monitor::{DiscardPolicy, StreamConfig};
 
 const MAX_MSGS_KEY: &str = "forest.desired_max_msgs";
 const MAX_BYTES_KEY: &str = "forest.desired_max_bytes";
@@ -25,8 +23,7 @@ pub enum LimitSuspension {
 impl StreamConfig {
     /// Keeps `max_msgs` and `max_bytes` from evicting messages, and records them in the journal.
     pub fn suspend_limits(&mut self, suspension: LimitSuspension) {
-        let discards_new = self.other.get("discard").and_then(Value::as_str) == Some("new");
-        if discards_new || (self.max_msgs <= 0 && self.max_bytes <= 0) {
+        if self.discards_new_messages() || (self.max_msgs <= 0 && self.max_bytes <= 0) {
             return;
         }
 
@@ -41,7 +38,7 @@ impl StreamConfig {
 
         if suspension == LimitSuspension::DiscardNew {
             self.metadata.set(DISCARD_KEY, Some("old".to_owned()));
-            self.other.insert("discard".to_owned(), "new".into());
+            self.discard = Some(DiscardPolicy::New);
         }
     }
 
@@ -60,7 +57,7 @@ impl StreamConfig {
 
         if self.metadata.get(DISCARD_KEY).is_some() {
             self.metadata.set(DISCARD_KEY, None);
-            self.other.insert("discard".to_owned(), "old".into());
+            self.discard = Some(DiscardPolicy::Old);
             suspension = Some(LimitSuspension::DiscardNew);
         }
         suspension
@@ -125,7 +122,7 @@ mod tests {
             config.suspend_limits(suspension);
             config.suspend_limits(suspension);
             assert_eq!(config.max_bytes, max_bytes);
-            assert_eq!(config.other["discard"], discard);
+            assert_eq!(json!(config.discard), discard);
 
             config.max_msgs = 70;
             assert_eq!(config.suspended_max_msgs(), Some(70));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use forest_basics::size::format_bytes;
 use forest_core::nats::account::account_of;
-use forest_core::nats::monitor::StreamConfig;
+use forest_core::nats::monitor::{StorageType, StreamConfig};
 use forest_core::rpc::PlanDeclarations;
 use forest_core::spec::account_key;
 use forest_core::streams::declared::DeclarationRefusal;
@@ -61,14 +61,13 @@ impl Capacity<'_> {
     fn check_accounts(&self, plan: &DeclarationSteps) -> Vec<DeclarationRefusal> {
         let mut refusals = Vec::new();
         for (account, spec) in self.request.spec.all_accounts() {
-            for (key, storage) in
-                [("max_streams", None), ("max_file", Some("file")), ("max_mem", Some("memory"))]
-            {
+            for storage in [None, Some(&StorageType::File), Some(&StorageType::Memory)] {
+                let key = storage.map_or("max_streams", StorageType::account_limit_key);
                 let Some(limit) = spec.api_limits()[key].as_u64() else { continue };
                 let demand = |stream: &str, config: &StreamConfig| match storage {
                     _ if account_of(stream) != account => 0,
                     None => 1,
-                    Some(storage) if config.storage == storage => {
+                    Some(storage) if config.storage == *storage => {
                         reserved(config).saturating_mul(self.replicas(config) as u64)
                     }
                     Some(_) => 0,
@@ -115,12 +114,12 @@ impl Capacity<'_> {
         let mut refusals = Vec::new();
         let mut steps = Vec::from_iter(plan.steps.iter().filter(|step| self.depends_on_nodes(step)));
         steps.sort_by_key(|step| Reverse(reserved(&step.config)));
-        for storage in ["file", "memory"] {
+        for storage in &[StorageType::File, StorageType::Memory] {
             let mut free = Vec::from_iter(
                 inventory.node_ids().map(|node| (node, self.free_bytes(plan, inventory, node, storage))),
             );
 
-            for step in steps.iter().filter(|step| step.config.storage == storage) {
+            for step in steps.iter().filter(|step| step.config.storage == *storage) {
                 let present = self.existing.get(&step.stream).map(|stream| &stream.info);
                 let is_host = |node: &str| hosts(inventory, node, &step.stream);
                 let tags = step.config.placement.as_ref().map_or(&[][..], |placement| &placement.tags);
@@ -166,18 +165,18 @@ impl Capacity<'_> {
         plan: &DeclarationSteps,
         inventory: &StreamInventory,
         node: &str,
-        storage: &str,
+        storage: &StorageType,
     ) -> u64 {
         let Some(store) = inventory.stores.iter().find(|store| store.node_id == node) else {
             return u64::MAX;
         };
 
-        let mut usage = if storage == "memory" { store.memory } else { store.file };
+        let mut usage = if *storage == StorageType::Memory { store.memory } else { store.file };
         let mut reservations = 0;
         for (name, stream) in self
             .existing
             .iter()
-            .filter(|(name, stream)| stream.info.config.storage == storage && hosts(inventory, node, name))
+            .filter(|(name, stream)| stream.info.config.storage == *storage && hosts(inventory, node, name))
         {
             if plan.needs_room && plan.deletions.contains_key(name) {
                 usage.used_bytes = usage.used_bytes.saturating_sub(stream.info.state.bytes);

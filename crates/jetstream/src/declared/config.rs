@@ -86,9 +86,8 @@ impl Defaults {
 
         let present = existing.map(StreamConfig::replica_setting);
         let default = spec.default_replicas(self.nodes);
-        let is_sealed = config.other.get("sealed") == Some(&Value::Bool(true));
         let desired = match config.num_replicas {
-            0 if default > 1 && !is_sealed => default,
+            0 if default > 1 && !config.is_sealed() => default,
             0 => present.map_or(1, ReplicaSetting::desired_for_stream),
             declared => declared,
         };

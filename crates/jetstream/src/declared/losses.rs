@@ -1,6 +1,6 @@
 //! Examines the contents of a stream for each [`LossRisk`] of its update. A risk counts as a loss unless they rule it out.
 
-use forest_core::nats::monitor::{ConsumerConfig, ConsumerInfo};
+use forest_core::nats::monitor::{ConsumerConfig, ConsumerInfo, DiscardPolicy};
 use forest_core::nats::subjects::all_covered;
 use forest_core::spec::LossRisk;
 use forest_core::streams::declared::DeclarationAction;
@@ -91,7 +91,7 @@ impl ChangedStream<'_> {
         let replaces_subjects = config.max_msgs_per_subject > 0
             && !protects_subjects
             && (protected_subjects || !added.is_empty());
-        if is_full && config.other["discard"] == "old" || replaces_subjects {
+        if is_full && config.discard == Some(DiscardPolicy::Old) || replaces_subjects {
             return Some(
                 "it can reach a limit at once, and new or copied messages then replace the oldest".to_owned(),
             );

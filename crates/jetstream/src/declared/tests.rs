@@ -51,14 +51,14 @@ fn full_stream_refuses_new_messages_by_default_if_its_old_ones_are_unfinished_wo
     ] {
         let keys = format!("streams: {{ A: {{ {keys} }} }}");
         let config = &created(&keys, 1)["A"].info.config;
-        assert_eq!(config.other["discard"], discard, "{keys}");
+        assert_eq!(serde_json::json!(config.discard), discard, "{keys}");
 
         // Neither an export of the spec nor one of the stream changes the policy.
         let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
         let adopted = config::Defaults::default().declare_stream(StreamKind::Stream, "A", config);
         for exported in [json!(spec.default_account.streams["A"]), json!(adopted)] {
             let recreated = created(&format!("streams: {{ A: {exported} }}"), 1);
-            assert_eq!(recreated["A"].info.config.other["discard"], discard, "{exported}");
+            assert_eq!(serde_json::json!(recreated["A"].info.config.discard), discard, "{exported}");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use forest_basics::version::NatsVersion;
 use forest_core::nats::account::qualify_beside;
-use forest_core::nats::monitor::{ConsumerConfig, StreamConfig};
+use forest_core::nats::monitor::{ConsumerConfig, StorageType, StreamConfig};
 use forest_core::nats::quirks;
 use forest_core::streams::StreamContents;
 use jiff::{SignedDuration, Timestamp};
@@ -86,7 +86,7 @@ impl StreamBackupRecord {
     }
 
     pub(crate) fn is_in_memory(&self) -> bool {
-        self.config.storage == "memory"
+        self.config.storage == StorageType::Memory
     }
 
     /// Returns whether a server that loads the stream from files may remove messages with `Nats-TTL: never`.

@@ -7,6 +7,7 @@ use std::path::Path;
 use forest_basics::fault::Fault;
 use forest_basics::version::NatsVersion;
 use forest_core::nats::account::qualify;
+use forest_core::nats::monitor::StorageType;
 use forest_host::engine_dir::{EngineOwnedDir, ListingBudget};
 use serde_json::Value;
 
@@ -31,7 +32,8 @@ impl StoredAssetFacts {
         let metadata: Value = serde_json::from_slice(&asset_dir.read("meta.inf").ok()?).ok()?;
         let level = metadata.pointer(REQUIRED_LEVEL_POINTER).and_then(Value::as_str);
         // A consumer's metadata has a `max_bytes` too, which limits a pull request. Only a stream's has `storage`.
-        let max_bytes = if metadata["storage"] == "file" { metadata["max_bytes"].as_u64() } else { None };
+        let is_file_stream = metadata["storage"] == serde_json::json!(StorageType::File);
+        let max_bytes = if is_file_stream { metadata["max_bytes"].as_u64() } else { None };
         Some(Self {
             required_level: level.map_or(0, |level| level.parse().unwrap_or(u32::MAX)),
             reserved_bytes: max_bytes.unwrap_or_default(),

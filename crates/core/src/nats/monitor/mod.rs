@@ -22,6 +22,6 @@ pub use consumer::*;
 pub use jsz::*;
 pub use metadata::JetStreamMetadata;
 pub use paging::JetStreamListPage;
-pub use policies::RetentionPolicy;
+pub use policies::{DiscardPolicy, RetentionPolicy, StorageType};
 pub use server::*;
 pub use stream::*;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::packing::{UNPACKED_STREAM_FIELDS, unpack};
-use super::{JetStreamMetadata, RaftGroup, RetentionPolicy};
+use super::{DiscardPolicy, JetStreamMetadata, RaftGroup, RetentionPolicy, StorageType};
 
 /// A stream's connection to one of its sources, or to the stream that it mirrors.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -64,12 +64,14 @@ pub struct StreamConfig {
     pub subjects: Vec<String>,
     /// Configured number of replicas.
     pub num_replicas: usize,
-    /// Either `file` or `memory`.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub storage: String,
+    /// The store that holds the messages.
+    pub storage: StorageType,
     /// The retention policy. The server treats a missing one as limits retention.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention: Option<RetentionPolicy>,
+    /// The discard policy. The server treats a missing one as `old`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub discard: Option<DiscardPolicy>,
     /// Maximum age of a message in nanoseconds.
     pub max_age: i64,
     /// Maximum number of messages.
@@ -221,12 +223,18 @@ impl StreamConfig {
     /// Returns whether the stream refuses new messages at a limit.
     #[must_use]
     pub fn discards_new_messages(&self) -> bool {
-        self.field("discard").is_some_and(|policy| policy == "new")
+        self.discard == Some(DiscardPolicy::New)
+    }
+
+    /// Returns whether the stream is sealed, and so accepts no message.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.field("sealed") == Some(Value::Bool(true))
     }
 
     /// Makes the stream delete its oldest messages at a limit.
     pub fn discard_old_messages(&mut self) {
-        self.other.insert("discard".to_owned(), "old".into());
+        self.discard = Some(DiscardPolicy::Old);
         // The server allows this only with `discard: new`.
         self.other.remove("discard_new_per_subject");
     }
@@ -294,7 +302,7 @@ impl StreamConfig {
     #[must_use]
     pub fn applies_max_age_at_start(&self) -> bool {
         let has_markers = self.field("subject_delete_marker_ttl").and_then(|ttl| ttl.as_i64()) > Some(0);
-        self.max_age > 0 && self.storage != "memory" && !has_markers
+        self.max_age > 0 && self.storage != StorageType::Memory && !has_markers
     }
 
     /// Returns whether the stream's messages expire, or are removed when the whole stream reaches a limit.

@@ -62,13 +62,13 @@ fn list_ends_at_its_total_or_at_an_empty_page() {
 
 #[test]
 fn uninterpreted_fields_are_found_whether_or_not_the_configuration_is_packed() {
-    let fields = serde_json::json!({"max_consumers": 3, "discard": "new"});
+    let fields = serde_json::json!({"max_consumers": 3, "sealed": true});
     let plain: StreamConfig = serde_json::from_value(fields.clone()).unwrap();
     let detail: StreamDetail = serde_json::from_value(serde_json::json!({"config": fields})).unwrap();
 
     for config in [plain, detail.config] {
         assert_eq!(config.max_consumers(), Some(3));
-        assert!(config.discards_new_messages());
+        assert!(config.is_sealed());
         assert_eq!(config.unpacked().other.len(), 2);
     }
 }

@@ -36,7 +36,7 @@ impl<'a> SimulatedStream<'a> {
         Some(Self {
             stream,
             placement_tags: &settings.placement_tags,
-            in_memory: settings.storage == "memory",
+            in_memory: stream.uses_memory_storage(),
             demand: StoreDemand {
                 reserved_bytes: settings.max_bytes.unwrap_or_default(),
                 used_bytes: stream.contents?.bytes,

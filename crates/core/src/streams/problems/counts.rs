@@ -123,8 +123,7 @@ fn message_limit(stream: &InventoryStream, report: &StreamDetail) -> Option<Prob
     }
 
     // A stream that discards old messages is meant to stay at its limit.
-    let fields = report.config.unpacked().other;
-    if fields.get("discard")? != "new" || fields.get("sealed").is_some_and(|sealed| sealed == true) {
+    if !report.config.discards_new_messages() || report.config.is_sealed() {
         return None;
     }
 

@@ -8,6 +8,7 @@ use forest_basics::reason::Reason;
 use super::sighting::ProblemSighting;
 use super::{RemedyFacts, StreamHealthInputs, backlogs, counts, limits, origins};
 use crate::nats::account::qualify;
+use crate::nats::monitor::StorageType;
 use crate::spec::MachineProviderKind;
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
@@ -309,7 +310,7 @@ fn missing_consumers(inventory: &StreamInventory) -> Vec<ProblemSighting> {
 }
 
 fn store_problem(inventory: &StreamInventory, store: &NodeStoreUsage) -> Option<ProblemSighting> {
-    let stores = [("file", store.file), ("memory", store.memory)].into_iter();
+    let stores = [(StorageType::File, store.file), (StorageType::Memory, store.memory)].into_iter();
     let (storage, usage) =
         stores.filter(|(_, usage)| usage.is_nearly_full()).max_by_key(|(_, usage)| usage.is_full())?;
     let is_in_store = |stream: &&InventoryStream| {

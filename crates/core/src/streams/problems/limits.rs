@@ -7,7 +7,7 @@ use forest_basics::reason::Reason;
 
 use super::sighting::ProblemSighting;
 use crate::nats::account::{account_of, qualify};
-use crate::nats::monitor::StreamDetail;
+use crate::nats::monitor::{StorageType, StreamDetail};
 use crate::spec::account_key;
 use crate::streams::{InventoryStream, StoreUsage, StreamInventory, StreamServerResponses};
 
@@ -28,10 +28,10 @@ pub(super) fn account_problems(
     let problems = accounts.iter().filter_map(|(name, account)| {
         let file = StoreUsage { used_bytes: account.storage, limit_bytes: account.reserved_storage };
         let memory = StoreUsage { used_bytes: account.memory, limit_bytes: account.reserved_memory };
-        let stores = [("file", "max_file", file), ("memory", "max_mem", memory)].into_iter();
+        let stores = [(StorageType::File, file), (StorageType::Memory, memory)].into_iter();
         let (reason, limit) = stores
-            .filter_map(|(storage, limit, usage)| {
-                Some((account_pressure(inventory, name, storage, usage)?, limit))
+            .filter_map(|(storage, usage)| {
+                Some((account_pressure(inventory, name, &storage, usage)?, storage.account_limit_key()))
             })
             .max_by_key(|(reason, _)| *reason == Reason::AccountFull)?;
 
@@ -45,12 +45,12 @@ pub(super) fn account_problems(
 fn account_pressure(
     inventory: &StreamInventory,
     account: &str,
-    storage: &str,
+    storage: &StorageType,
     usage: StoreUsage,
 ) -> Option<Reason> {
     let streams = inventory.streams.iter().filter(|stream| {
         account_of(&stream.name) == account
-            && stream.settings.as_ref().is_some_and(|settings| settings.storage == storage)
+            && stream.settings.as_ref().is_some_and(|settings| settings.storage == *storage)
     });
     let in_all_replicas =
         |stream: &InventoryStream, bytes: u64| bytes.saturating_mul(stream.replication.replicas.len() as u64);
@@ -92,12 +92,7 @@ pub(super) fn full_stream(
         && now.duration_since(state.first_ts?).as_nanos() > i128::from(config.max_age) + EXPIRY_MARGIN_NANOS;
     let needed = average_message_bytes(stream)?.max(if is_overdue { MARKER_BYTES } else { 0 });
     let makes_room = !config.has_limits_retention() || (config.max_age > 0 && !is_overdue);
-    if room >= needed || makes_room {
-        return None;
-    }
-
-    let fields = config.unpacked().other;
-    if fields.get("discard")? != "new" || fields.get("sealed").is_some_and(|sealed| sealed == true) {
+    if room >= needed || makes_room || !config.discards_new_messages() || config.is_sealed() {
         return None;
     }
 

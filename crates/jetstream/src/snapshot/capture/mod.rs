@@ -27,7 +27,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_basics::wait::Poller;
-use forest_core::nats::monitor::{ConsumerInfo, StreamConfig, StreamInfo, StreamState};
+use forest_core::nats::monitor::{ConsumerInfo, StorageType, StreamConfig, StreamInfo, StreamState};
 use futures::StreamExt as _;
 use ranges::{CapturedRanges, RangeOptions};
 use serde_json::json;
@@ -283,7 +283,8 @@ impl LiveStream {
     }
 
     fn reason_to_skip(&self) -> Option<String> {
-        let is_unsupported = self.config().storage == "memory" && self.format() == SnapshotFormat::StoreFiles;
+        let is_unsupported =
+            self.config().storage == StorageType::Memory && self.format() == SnapshotFormat::StoreFiles;
         if !is_unsupported {
             return None;
         }

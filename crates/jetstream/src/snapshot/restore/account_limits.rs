@@ -2,6 +2,7 @@
 //! that it replaces has been deleted. Pure.
 
 use forest_basics::size::format_bytes;
+use forest_core::nats::monitor::StorageType;
 use forest_core::streams::InventoryStream;
 use serde::Deserialize;
 
@@ -40,9 +41,10 @@ impl AccountLimits {
             violations.push(format!("{count} streams exceed max_streams"));
         }
 
-        for (storage, key, limit) in
-            [("file", "max_file", self.max_storage), ("memory", "max_mem", self.max_memory)]
+        for (storage, limit) in
+            [(StorageType::File, self.max_storage), (StorageType::Memory, self.max_memory)]
         {
+            let key = storage.account_limit_key();
             let added: u64 = restored
                 .iter()
                 .filter(|stream| stream.config.storage == storage)
@@ -50,10 +52,10 @@ impl AccountLimits {
                     stream.contents.bytes.max(reserved_bytes(stream)) * stream.config.num_replicas as u64
                 })
                 .sum();
-            let total = added + kept.iter().filter_map(|stream| used_bytes(stream, storage)).sum::<u64>();
+            let total = added + kept.iter().filter_map(|stream| used_bytes(stream, &storage)).sum::<u64>();
             if added > 0 && exceeds(total, limit) {
                 violations.push(format!("{} in all replicas exceed {key}", format_bytes(total)));
-            } else if storage == "file" {
+            } else if storage == StorageType::File {
                 let peak = peak_file_bytes(restored, kept);
                 if exceeds(peak, limit) {
                     violations.push(format!("{} during the restore exceed {key}", format_bytes(peak)));
@@ -111,8 +113,8 @@ fn reserved_bytes(stream: &StreamBackupRecord) -> u64 {
 }
 
 /// Returns what all replicas of `stream` use or reserve, or `None` if it has another `storage`.
-fn used_bytes(stream: &InventoryStream, storage: &str) -> Option<u64> {
-    let settings = stream.settings.as_ref().filter(|settings| settings.storage == storage)?;
+fn used_bytes(stream: &InventoryStream, storage: &StorageType) -> Option<u64> {
+    let settings = stream.settings.as_ref().filter(|settings| settings.storage == *storage)?;
     let bytes = stream.contents.unwrap_or_default().bytes.max(settings.max_bytes.unwrap_or_default());
     Some(bytes * stream.replication.replicas.len() as u64)
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use forest_basics::size::format_bytes;
 use forest_basics::version::NatsVersion;
 use forest_core::nats::account::{account_of, qualify_beside, unqualified};
-use forest_core::nats::monitor::{JetStreamServerLimits, StreamConfig};
+use forest_core::nats::monitor::{JetStreamServerLimits, StorageType, StreamConfig};
 use forest_core::nats::subjects::subjects_overlap;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::restore::{
@@ -79,7 +79,7 @@ impl StreamRestoreStep {
         }
 
         if record.is_in_memory() && format != record.format {
-            "file".clone_into(&mut restored.config.storage);
+            restored.config.storage = StorageType::File;
             restored.contents.bytes += record.contents.messages * FILE_RECORD_EXTRA_BYTES;
             if restored.config.max_bytes > 0 {
                 let needed = i64::try_from(restored.contents.bytes).unwrap_or(i64::MAX);

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use forest_basics::size::format_bytes;
+use forest_core::nats::monitor::StorageType;
 use forest_core::streams::{InventoryStream, StreamInventory, format_count};
 
 use crate::snapshot::StreamBackupRecord;
@@ -79,7 +80,7 @@ impl<'a> StoreSpaceLedger<'a> {
         }
     }
 
-    fn stores_mut(&mut self, storage: &str) -> &mut BTreeMap<String, i128> {
-        if storage == "memory" { &mut self.memory } else { &mut self.file }
+    fn stores_mut(&mut self, storage: &StorageType) -> &mut BTreeMap<String, i128> {
+        if *storage == StorageType::Memory { &mut self.memory } else { &mut self.file }
     }
 }

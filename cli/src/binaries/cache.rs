@@ -170,8 +170,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [grove, elm] =
             ["grove", "elm"].map(|name| ArtifactCache(dir.path().join("artifacts").join(name)));
-        let artifact =
-            ShareArtifactRef { file: "agent".to_owned(), sha256: Sha256::digest("first").to_string() };
+        let artifact = ShareArtifactRef { file: "agent".to_owned(), sha256: Sha256::digest("first") };
         let build = dir.path().join("build");
         fs::write(&build, "first").unwrap();
         grove.insert_file(&artifact, &build).unwrap();

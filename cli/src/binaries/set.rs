@@ -391,7 +391,7 @@ fn infer_engine_kind(engine: &EngineBinarySelectionConfig) -> EngineKind {
 fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> ShareArtifactRef {
     ShareArtifactRef {
         file: format!("{name}-{}-{}", platform.architecture, sha256.hex_prefix(DIGEST_PREFIX_BYTES)),
-        sha256: sha256.to_string(),
+        sha256,
     }
 }
 

@@ -11,6 +11,7 @@ use crate::plan::summary::ChangeAction;
 use crate::plan::{
     BinaryRoles, BinaryUpgrade, NodeChange, Operation, Planner, RollingChange, Target, journal,
 };
+use crate::record::artifacts::ShareArtifactRef;
 use crate::record::deployment::{self, SignedBinaries};
 
 impl Target {
@@ -87,10 +88,11 @@ impl Planner<'_> {
         // A node that does not say what it runs is assumed to run what was signed, if it has had its turn.
         let is_waiting = |node: &NodeId| earlier.as_ref().is_some_and(|earlier| earlier.nodes.contains(node));
         let report = |node: &NodeId| observed.report(node);
+        let differs = |running: &String, wanted: &ShareArtifactRef| *running != wanted.sha256.to_string();
         let needs_agent = |node: &NodeId| {
             let running = report(node).and_then(|report| report.binaries.agent.as_ref());
             upgrade.roles.agent
-                && running.map_or(is_new_agent || is_waiting(node), |digest| *digest != wanted.agent.sha256)
+                && running.map_or(is_new_agent || is_waiting(node), |digest| differs(digest, &wanted.agent))
         };
         let needs_engine = |node: &NodeId| {
             let running = report(node).and_then(|report| report.binaries.engine.as_ref());
@@ -100,14 +102,14 @@ impl Planner<'_> {
             let has_other_version =
                 running_version.is_some() && version.is_some() && running_version != version;
             let has_other_digest =
-                running.map_or(is_new_engine || is_waiting(node), |digest| *digest != wanted.engine.sha256);
+                running.map_or(is_new_engine || is_waiting(node), |digest| differs(digest, &wanted.engine));
             upgrade.roles.engine && (has_other_version || has_other_digest)
         };
         let wanted_standby = wanted.witness.as_ref().filter(|_| upgrade.roles.standby);
         let needs_standby = |node: &NodeId| {
             let running = report(node).and_then(|report| report.binaries.standby.as_ref());
             wanted_standby.is_some_and(|wanted| {
-                running.map_or(is_new_standby || is_waiting(node), |digest| *digest != wanted.sha256)
+                running.map_or(is_new_standby || is_waiting(node), |digest| differs(digest, wanted))
             })
         };
         let is_at_gate =
@@ -130,9 +132,10 @@ impl Planner<'_> {
             needs_engine(node) || is_down(node) || (needs_standby(node) && runs_standby_binary(node))
         });
 
-        let describe_digest = |sha256: &str| format!("to the binary with SHA-256 {sha256:.12}");
+        let describe_digest =
+            |binary: &ShareArtifactRef| format!("to the binary with SHA-256 {}", binary.sha256.hex_prefix(6));
         if is_new_agent || !agents.is_empty() {
-            self.describe(ChangeAction::Change, "forest-agent", describe_digest(&wanted.agent.sha256));
+            self.describe(ChangeAction::Change, "forest-agent", describe_digest(&wanted.agent));
         }
 
         // A new URL is signed even if it serves the same file. Otherwise a later `apply` would download it again.
@@ -145,7 +148,7 @@ impl Planner<'_> {
             let (key, detail) = match version.filter(|version| running != [version.to_string()]) {
                 Some(version) => ("engine.version", format!("{} → {version}", running.join(", "))),
                 None if let Some(url) = wanted.pinned_engine_url() => ("engine.binary", format!("to {url}")),
-                None => ("engine.binary", describe_digest(&wanted.engine.sha256)),
+                None => ("engine.binary", describe_digest(&wanted.engine)),
             };
             self.describe(ChangeAction::Change, key, detail);
         }
@@ -155,7 +158,7 @@ impl Planner<'_> {
         {
             let detail = match upgrade.standby_version {
                 Some(version) if !is_rollback => format!("to nats-server {version}"),
-                _ => describe_digest(&standby.sha256),
+                _ => describe_digest(standby),
             };
             let effect = "; it also runs the ingress servers, whose clients reconnect";
             self.describe(ChangeAction::Change, "engine.standby_binary", detail + effect);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use forest_basics::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error, Sha256};
+use forest_basics::binary::{BinaryDownloadUrlAndDigest, Sha256};
 use forest_basics::binary_location::{BinaryLocation, BinaryUrl};
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
@@ -43,8 +43,8 @@ pub struct NodeBinaries {
 pub struct ShareArtifactRef {
     /// The artifact's file name in the cache and in the nodes' staging area.
     pub file: String,
-    /// The artifact's SHA-256 digest, as 64 hexadecimal digits.
-    pub sha256: String,
+    /// The artifact's SHA-256 digest.
+    pub sha256: Sha256,
 }
 
 /// What a binary runs as on a node: agent, engine or witness.
@@ -83,8 +83,8 @@ impl NodeBinaries {
 
     /// Returns the engine's URL with the digest that it had, or `None` if the engine was a file.
     pub(crate) fn pinned_engine_url(&self) -> Option<BinaryLocation> {
-        let sha256 = self.engine.sha256.parse().ok()?;
-        Some(BinaryLocation::Url(BinaryUrl { url: self.engine_url.clone()?, sha256: Some(sha256) }))
+        let url = self.engine_url.clone()?;
+        Some(BinaryLocation::Url(BinaryUrl { url, sha256: Some(self.engine.sha256) }))
     }
 
     /// Returns whether `location` is the URL from which the engine came, and asks for no other digest. Except in
@@ -92,7 +92,7 @@ impl NodeBinaries {
     pub(crate) fn has_engine_from(&self, location: &BinaryLocation) -> bool {
         let BinaryLocation::Url(source) = location else { return false };
         self.engine_url.as_ref() == Some(&source.url)
-            && source.sha256.is_none_or(|digest| digest.to_string() == self.engine.sha256)
+            && source.sha256.is_none_or(|digest| digest == self.engine.sha256)
     }
 
     /// Returns the agent, engine and witness binaries.
@@ -134,36 +134,25 @@ impl NodeBinaryKind {
 impl ShareArtifactRef {
     /// Returns whether `bytes` have the artifact's digest.
     pub(crate) fn matches(&self, bytes: &[u8]) -> bool {
-        Sha256::digest(bytes).to_string() == self.sha256
+        Sha256::digest(bytes) == self.sha256
     }
 
     /// Returns whether the file at `path` is readable and has the artifact's digest.
     pub(crate) fn matches_file(&self, path: &Path) -> bool {
         let digest = std::fs::File::open(path).and_then(Sha256::digest_reader);
-        digest.is_ok_and(|digest| digest.to_string() == self.sha256)
+        digest.is_ok_and(|digest| digest == self.sha256)
     }
 
     /// Returns the `file://` URL and the digest with which an agent fetches the artifact from `dir` on its machine.
     ///
     /// # Errors
-    /// Returns a [`CliError`] if the recorded name or digest is invalid.
+    /// Returns a [`CliError`] if `dir` is not an absolute path.
     pub fn to_download(&self, dir: &str) -> Result<BinaryDownloadUrlAndDigest, CliError> {
-        let invalid = |cause: String| {
-            CliError::new(Reason::LocalState, format!("invalid artifact record for {}: {cause}", self.file))
-        };
-        let url = Url::from_file_path(Path::new(dir).join(&self.file))
-            .map_err(|()| invalid(format!("{dir} is not an absolute path")))?;
-        let sha256 = self
-            .sha256
-            .parse()
-            .map_err(|err: ParseSha256Error| invalid(format!("invalid SHA-256 digest: {err}")))?;
-        Ok(BinaryDownloadUrlAndDigest { url, sha256 })
-    }
-
-    /// Returns whether the artifact's file name is safe and its SHA-256 digest is well-formed.
-    #[must_use]
-    pub fn is_valid(&self) -> bool {
-        is_safe_file_name(&self.file) && self.sha256.parse::<Sha256>().is_ok()
+        let url = Url::from_file_path(Path::new(dir).join(&self.file)).map_err(|()| {
+            let message = format!("invalid artifact record for {}: {dir} is not an absolute path", self.file);
+            CliError::new(Reason::LocalState, message)
+        })?;
+        Ok(BinaryDownloadUrlAndDigest { url, sha256: self.sha256 })
     }
 }
 

@@ -224,8 +224,8 @@ impl ForestRecord {
         };
 
         // Another operator may have signed these names, and must not choose a path on this machine.
-        if !is_safe_file_name(&record.provisioning_id) || !record.artifacts().all(ShareArtifactRef::is_valid)
-        {
+        let has_safe_artifacts = record.artifacts().all(|artifact| is_safe_file_name(&artifact.file));
+        if !is_safe_file_name(&record.provisioning_id) || !has_safe_artifacts {
             let message = format!("the signed document of {} names an invalid file", self.id);
             return Err(CliError::new(Reason::ShareFormat, message).with_next("see docs/guides/runbook.md"));
         }

@@ -243,3 +243,14 @@ fn sample_document_and_registry_describe_the_same_planted_forest() {
     assert_eq!(record.artifacts().count(), 2);
     assert_eq!(record.members, ForestRecord::from_registry(&registry, &record.id).unwrap().members);
 }
+
+#[test]
+fn signed_binary_with_an_invalid_digest_is_refused() {
+    let share = TestShare::new();
+    let mut document = share.sign(|_| {});
+    document.deployment.get_mut("binaries").unwrap()["agent"]["sha256"] = "not a digest".into();
+
+    let error = share.identity.with_document(&document).unwrap_err();
+
+    assert_eq!(error.reason, Reason::ShareFormat);
+}

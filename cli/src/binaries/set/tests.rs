@@ -68,7 +68,7 @@ fn binary_for_the_nodes_cpu_architecture_is_found_by_its_file_name_suffix() {
         find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::Arm).unwrap().binaries;
     assert!(binaries.engine.file.starts_with("nats-server-aarch64-"), "{binaries:?}");
     assert_eq!(binaries.engine.file.len(), "nats-server-aarch64-".len() + 2 * DIGEST_PREFIX_BYTES);
-    assert!(binaries.engine.sha256.starts_with(binaries.engine.file.rsplit('-').next().unwrap()));
+    assert!(binaries.engine.sha256.to_string().starts_with(binaries.engine.file.rsplit('-').next().unwrap()));
     let err = find(&dir, &EngineBinarySelectionConfig::default(), CpuArchitecture::X86).unwrap_err();
     assert_eq!(err.reason, Reason::BinaryArchitecture);
     assert!(err.message.contains("is built for aarch64, but the nodes are x86_64 machines"), "{err}");
@@ -140,7 +140,7 @@ fn deploying_nimsforest_also_ships_a_nats_server_binary_for_the_quorum_witness()
     assert!(binaries.engine.file.starts_with("forest-x86_64-"), "{binaries:?}");
     let witness = binaries.witness.unwrap();
     assert!(witness.file.starts_with("nats-server-x86_64-"));
-    assert_eq!(witness.sha256, Sha256::digest(fs::read(matching).unwrap()).to_string());
+    assert_eq!(witness.sha256, Sha256::digest(fs::read(matching).unwrap()));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Renders a new node's cloud-init user data from the forest's binaries and the share's access details.
 
-use forest_basics::binary::{BinaryDownloadUrlAndDigest, ParseSha256Error};
+use forest_basics::binary::BinaryDownloadUrlAndDigest;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
@@ -48,12 +48,8 @@ impl CloudInitDataInputs<'_> {
         node_key: Secret,
     ) -> Result<Secret, CliError> {
         let binaries = self.binaries;
-        let file = &binaries.agent.file;
-        let sha256 = binaries.agent.sha256.parse().map_err(|err: ParseSha256Error| {
-            user_data_error(&format!("invalid SHA-256 digest for {file}: {err}"))
-        })?;
-        let url = location.url(&self.agent_form.path(file));
-        let agent = BinaryDownloadUrlAndDigest { url, sha256 };
+        let url = location.url(&self.agent_form.path(&binaries.agent.file));
+        let agent = BinaryDownloadUrlAndDigest { url, sha256: binaries.agent.sha256 };
 
         let download_from_share = |binary: &ShareArtifactRef| binary.to_download(&mounted_bin_dir());
         let data = CloudInitInputs {
@@ -75,12 +71,9 @@ impl CloudInitDataInputs<'_> {
             ssh_host_key: Some(ssh_host_key),
             node_key: Some(node_key),
         };
-        data.render().map_err(|err| user_data_error(&err.to_string()))
+        data.render().map_err(|err| {
+            CliError::new(Reason::ConfigInvalid, format!("failed to render the nodes' user data: {err}"))
+                .with_next("check the `registry` section of the configuration")
+        })
     }
-}
-
-fn user_data_error(cause: &str) -> CliError {
-    let message = format!("failed to render the nodes' user data: {cause}");
-    let next = "check the `registry` section of the configuration";
-    CliError::new(Reason::ConfigInvalid, message).with_next(next)
 }

@@ -298,7 +298,8 @@ mod tests {
             "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
         });
         let record: ForestRecord = serde_json::from_value(stored).unwrap();
-        let artifact = |file: &str| ShareArtifactRef { file: file.to_owned(), sha256: "a".repeat(64) };
+        let artifact =
+            |file: &str| ShareArtifactRef { file: file.to_owned(), sha256: "a".repeat(64).parse().unwrap() };
         let binaries = NodeBinaries {
             architecture: "x86_64".to_owned(),
             agent: artifact("agent"),

@@ -226,8 +226,8 @@ impl MachineOrder for SimulatedOrder<'_> {
             gate: None,
             authorized_keys: AuthorizedKeysFile::default().edited(&self.ssh_keys, &[]),
             is_registered: false,
-            agent_digest: binaries.agent.sha256.clone(),
-            engine_digest: binaries.engine.sha256.clone(),
+            agent_digest: binaries.agent.sha256.to_string(),
+            engine_digest: binaries.engine.sha256.to_string(),
             config: ServerConfig::default(),
         };
         for id in nodes {

@@ -43,8 +43,7 @@ static OPERATOR: LazyLock<OperatorKey> =
 
 /// Returns the binaries that have these contents.
 pub(super) fn binaries(agent: &str, engine: &str) -> NodeBinaries {
-    let artifact =
-        |name: &str| ShareArtifactRef { file: name.to_owned(), sha256: Sha256::digest(name).to_string() };
+    let artifact = |name: &str| ShareArtifactRef { file: name.to_owned(), sha256: Sha256::digest(name) };
     NodeBinaries {
         architecture: "x86_64".to_owned(),
         agent: artifact(agent),
@@ -184,8 +183,8 @@ impl SimulatedForest {
         assert_eq!(self.loaded_files.get(HARMFUL_FILE), None);
         let signed = deployment::section::<SignedBinaries>(document).unwrap().unwrap();
         for (id, node) in &self.nodes {
-            assert_eq!(node.agent_digest, signed.agent.sha256, "{id}");
-            assert_eq!(node.engine_digest, signed.engine.sha256, "{id}");
+            assert_eq!(node.agent_digest, signed.agent.sha256.to_string(), "{id}");
+            assert_eq!(node.engine_digest, signed.engine.sha256.to_string(), "{id}");
             assert_eq!(node.config, document.committed_server_config(), "{id}");
             assert_eq!(node.gate, None, "{id}");
         }

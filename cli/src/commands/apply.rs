@@ -30,6 +30,7 @@ use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::dispatch;
 use crate::observe::state::ObservedForest;
 use crate::plan::first_declarations::foresee_refusals;
+use crate::plan::members::PruneOptions;
 use crate::plan::settings::{enforces_local_users, require_usable_user_names};
 use crate::plan::summary::ChangeAction;
 use crate::plan::{Operation, Plan, journal};
@@ -423,7 +424,7 @@ impl ApplyOperation<'_> {
         let config =
             server_options::read(Some(&change.observed.document), &spec, change.executor.cx.upload_guard())?;
         change.target.set_server_config(config);
-        change.target.match_members(&spec, prune, force, &change.observed)?;
+        change.target.match_members(&spec, PruneOptions { prune, force }, &change.observed)?;
 
         let EngineSpec { binary, standby_binary, version, .. } = spec.engine;
         // The spec need not name the kind, so only now is it known what the key would select.

@@ -19,6 +19,15 @@ use crate::plan::{NodeRemoval, NodeStart, Operation, Planner, Target};
 use crate::record::node_number;
 use crate::ui::format_node_list;
 
+/// The flags of `apply` that let it remove members.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PruneOptions {
+    /// Whether members that have left through their own agents are replaced, which deletes their machines.
+    pub(crate) prune: bool,
+    /// Whether members are removed even if they are dead.
+    pub(crate) force: bool,
+}
+
 impl Target {
     pub(super) fn members_in(&self, state: MemberState) -> Vec<NodeId> {
         self.document.membership.in_state(state)
@@ -115,16 +124,14 @@ impl Target {
         self.remove_members(std::slice::from_ref(old), false, observed)
     }
 
-    /// Adds, replaces and removes members so that the forest has the machines of `spec`. Members that have left through
-    /// their own agents are replaced only with `prune`, because that deletes their machines.
+    /// Adds, replaces and removes members so that the forest has the machines of `spec`.
     ///
     /// # Errors
     /// Fails with `not_supported` if the spec changes an option of a machine that is already a node.
     pub(crate) fn match_members(
         &mut self,
         spec: &ForestSpec,
-        prune: bool,
-        force: bool,
+        PruneOptions { prune, force }: PruneOptions,
         observed: &ObservedForest,
     ) -> Result<(), CliError> {
         let membership = self.document.membership.clone();

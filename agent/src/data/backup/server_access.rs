@@ -54,7 +54,7 @@ pub async fn prepare_restore(
     let monitor = MonitoringClient::new(CONNECT_TIMEOUT).map_err(|err| refusal(err.to_string()))?;
     let varz = monitor.varz(settings.listen.monitor).await.map_err(|err| refusal(err.to_string()))?;
     let observer = Arc::new(AgentClusterObserver(local_address(settings.listen.health)));
-    restore::prepare_restore(nats.clone(), observer, varz, records, request.overwrite, request.resume).await
+    restore::prepare_restore(nats.clone(), observer, varz, records, request).await
 }
 
 /// Restores each of `records` into a temporary server, which runs `server_binary` in a private directory within

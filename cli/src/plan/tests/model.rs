@@ -14,6 +14,7 @@ use crate::error::CliError;
 use crate::machines::{MachineDrift, NodeMachine};
 use crate::observe::readiness::tests::passing_report;
 use crate::observe::state::{ObservedForest, ObservedNode};
+use crate::plan::members::PruneOptions;
 use crate::plan::{self, Plan, Target};
 use crate::share::registry_client::first_document;
 
@@ -44,7 +45,7 @@ pub(crate) fn apply(keys: &str) -> impl TargetEdit + use<> {
             options: spec.server.clone(),
             secrets: BTreeMap::new(),
         });
-        target.match_members(&spec, true, false, observed)
+        target.match_members(&spec, PruneOptions { prune: true, force: false }, observed)
     }
 }
 

@@ -8,6 +8,7 @@ use forest_core::spec::MachineProviderKind;
 use super::model::{ModelForest, Power, apply, node, plan_edit, spec};
 use crate::machines::NodeMachine;
 use crate::plan::defaults::ForestDefaults;
+use crate::plan::members::PruneOptions;
 use crate::plan::settings::require_usable_user_names;
 use crate::plan::summary::PlannedChange;
 use crate::plan::{Operation, Plan, Target};
@@ -151,7 +152,7 @@ fn forged_tombstone_changes_no_member_without_prune() {
     forest.departed.insert(node(1));
     let observed = forest.observe();
     let mut target = Target::new(&observed);
-    target.match_members(&spec("nodes: 3"), false, false, &observed).unwrap();
+    target.match_members(&spec("nodes: 3"), PruneOptions::default(), &observed).unwrap();
     let plan = crate::plan::plan(&target, &observed).unwrap();
     assert_eq!(plan.operations, []);
     assert_eq!(plan.document, forest.document);

@@ -15,6 +15,7 @@ use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
 use super::simulation::{CommandRun, Device, HARMFUL_ENGINE, HARMFUL_FILE, SimulatedForest, binaries};
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
+use crate::plan::members::PruneOptions;
 use crate::plan::task::{BackupRestore, Task};
 use crate::plan::tests::model::{Power, TargetEdit, apply, node, spec};
 use crate::plan::{BinaryRoles, Target};
@@ -388,7 +389,7 @@ fn apply_of_everything() {
 fn apply_that_prunes_a_dead_node_and_upgrades() {
     let command =
         KilledCommand::new(&SimulatedForest::of(4).with_power(2, Power::Dead), |target, observed| {
-            target.match_members(&spec("nodes: 2"), true, true, observed)?;
+            target.match_members(&spec("nodes: 2"), PruneOptions { prune: true, force: true }, observed)?;
             upgrade("old", "new")(target, observed)
         });
     command.assert_resumes_to(&[1, 3]).assert_cancels_cleanly();

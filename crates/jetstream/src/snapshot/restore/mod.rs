@@ -30,6 +30,7 @@ use forest_basics::wait::Poller;
 use forest_core::nats::account::account_of;
 use forest_core::nats::monitor::Varz;
 use forest_core::nats::quirks::restarts_sourcing_after_restore;
+use forest_core::rpc::PlanRestore;
 use forest_core::streams::restore::{PlannedStreamRestore, RestorePlan, RestoreReport, StreamRestoreAction};
 use forest_core::streams::{InventoryCompleteness, StreamContents, format_count, format_name_list};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -75,8 +76,7 @@ pub struct PreparedRestore {
 
 /// Plans the restore of `records` into the accounts that `nats` reaches. `varz` describes the server to which that is connected.
 ///
-/// It changes nothing. Existing streams block the plan unless
-/// `overwrite` is set. With `is_resumed`, streams that were already restored from these snapshots are kept regardless.
+/// It changes nothing. `request` says whether existing streams are replaced, kept or block the plan.
 ///
 /// # Errors
 /// Fails with `restore_refused` if `observer` fails, or if the forest cannot list its streams.
@@ -85,9 +85,9 @@ pub async fn prepare_restore(
     observer: Arc<dyn ClusterObserver>,
     varz: Varz,
     records: &[StreamBackupRecord],
-    overwrite: bool,
-    is_resumed: bool,
+    request: &PlanRestore,
 ) -> Result<PreparedRestore, Fault> {
+    let overwrite = request.overwrite;
     let refusal =
         |cause: String| Fault::new(Reason::RestoreRefused, format!("failed to plan the restore: {cause}"));
 
@@ -137,7 +137,7 @@ pub async fn prepare_restore(
         accounts,
         inventory: Arc::unwrap_or_clone(inventory),
         existing,
-        is_resumed,
+        is_resumed: request.resume,
         now: Timestamp::now(),
     };
 

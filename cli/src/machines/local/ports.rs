@@ -8,6 +8,8 @@ use std::time::Duration;
 use forest_basics::platform::proc;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
+use procfs_core::net::{TcpNetEntries, TcpState};
+use procfs_core::{ExplicitSystemInfo, FromBufReadSI as _};
 
 use crate::error::CliError;
 use crate::record::loopback::LoopbackNetwork;
@@ -62,21 +64,24 @@ fn try_bind(address: SocketAddr) -> Result<(), CliError> {
 
 /// Returns the loopback networks that have a TCP listener.
 pub fn networks_in_use() -> BTreeSet<LoopbackNetwork> {
-    let table = proc::path("net/tcp").and_then(std::fs::read_to_string).unwrap_or_default();
-    table.lines().filter_map(parse_listen_address).filter_map(LoopbackNetwork::containing).collect()
+    networks_with_listener(&proc::path("net/tcp").and_then(std::fs::read).unwrap_or_default())
 }
 
-/// Returns the local address from a line of `/proc/net/tcp` if the socket is listening (state `0A`).
-fn parse_listen_address(line: &str) -> Option<Ipv4Addr> {
-    let mut fields = line.split_ascii_whitespace().skip(1);
-    let (ip, _) = fields.next()?.split_once(':')?;
-    let is_listening = fields.nth(1)? == "0A";
-    if !is_listening {
-        return None;
-    }
+/// Returns the loopback networks that have a listener in `table`, which has the format of `/proc/net/tcp`.
+fn networks_with_listener(table: &[u8]) -> BTreeSet<LoopbackNetwork> {
+    // The crate `procfs` would find these itself, but does not build for macOS. Only the byte order matters here.
+    let is_little_endian = cfg!(target_endian = "little");
+    let system =
+        ExplicitSystemInfo { is_little_endian, boot_time_secs: 0, ticks_per_second: 0, page_size: 0 };
 
-    // The kernel prints the network-order bytes as one native-endian integer.
-    Some(Ipv4Addr::from(u32::from_str_radix(ip, 16).ok()?.to_ne_bytes()))
+    let sockets = TcpNetEntries::from_buf_read(table, &system).map(|table| table.0).unwrap_or_default();
+    let networks = sockets.iter().filter_map(|socket| match socket.local_address {
+        SocketAddr::V4(address) if socket.state == TcpState::Listen => {
+            LoopbackNetwork::containing(*address.ip())
+        }
+        _ => None,
+    });
+    networks.collect()
 }
 
 #[cfg(test)]
@@ -110,13 +115,16 @@ mod tests {
     }
 
     #[test]
-    fn proc_net_tcp_parser_returns_only_listening_sockets() {
-        let line = |state| format!("   0: 0100007F:1F90 00000000:0000 {state} 00000000:00000000 00:00000000");
-        assert_eq!(
-            parse_listen_address(&line("0A")).is_some(),
-            cfg!(target_endian = "little") || parse_listen_address(&line("0A")).is_some()
-        );
-        assert_eq!(parse_listen_address(&line("01")), None);
-        assert_eq!(parse_listen_address("  sl  local_address rem_address   st"), None);
+    fn only_listeners_count_and_their_addresses_are_read_in_the_byte_order_of_the_kernel() {
+        // The kernel prints the bytes of an address as one integer. Reversed, each of these is in another network.
+        let row = |ip: [u8; 4], state: &str| {
+            format!("0: {:08X}:1F90 00000000:0000 {state} 0:0 00:0 0 1000 0 7\n", u32::from_ne_bytes(ip))
+        };
+        let listener = row([127, 3, 4, 127], "0A");
+        let connection = row([127, 5, 6, 127], "01");
+
+        let networks = networks_with_listener(format!("sl local_address\n{listener}{connection}").as_bytes());
+
+        assert_eq!(networks, BTreeSet::from(["127.3.4".parse().unwrap()]));
     }
 }

@@ -318,7 +318,7 @@ impl<'a> Change<'a> {
         if summary.new_servers.is_some()
             || self.executor.results.nodes.iter().any(|node| node.status == NodeResultStatus::Removed)
         {
-            report.cost = self.executor.forest.provider.machines.cost().await;
+            report.cost = self.executor.forest.provider.services.cost().await;
         }
         // A command that resumes an operation may be completing the work of `apply`.
         if !matches!(self.source, ChangeSource::File { .. })

@@ -93,7 +93,7 @@ impl EventsArgs {
 
         let unreachable = unreachable.iter().map(|(node, _)| *node).collect();
         let output = ForestEventsOutput { forest_id: &self.forest, events, unreachable };
-        if problem.is_some() && provider.machines.detect_shutdown(&forest.record.id).is_some() {
+        if problem.is_some() && provider.services.detect_shutdown(&forest.record.id).is_some() {
             // The error says that the forest is not running, which explains the refused connections.
             text.clear();
         }

@@ -182,8 +182,8 @@ impl<'a> Examination<'a> {
     /// Adds a problem for each foreign rule of the cloud firewall that exposes a port. Returns a note if the managed rules
     /// are outdated or unknown.
     pub(super) async fn review_firewall(&mut self) -> Option<String> {
-        let review = match self.forest.provider.machines.review_firewall(&self.forest, self.document()?).await
-        {
+        let firewall = self.forest.provider.services.firewall.as_ref()?;
+        let review = match firewall.review(&self.forest, self.document()?).await {
             Ok(review) => review,
             Err(error) => return Some(format!("the cloud firewall was not checked: {error}")),
         };
@@ -245,7 +245,7 @@ impl<'a> Examination<'a> {
             return Vec::new();
         }
         let managed =
-            match self.forest.provider.machines.managed_hostnames(&self.forest.record, hostnames).await {
+            match self.forest.provider.services.managed_hostnames(&self.forest.record, hostnames).await {
                 Ok(managed) => managed,
                 Err(error) => return vec![format!("the DNS records were not checked: {error}")],
             };

@@ -35,7 +35,7 @@ impl StopForestArgs {
         require_local(provider, id, &format!("to restart its engines, run `morpheus node restart {id}`"))?;
         let options = ExecutionOptions { safety: self.safety, ..ExecutionOptions::default() };
         let mut change = Change::open_without_key(provider, &record.id, cx, options).await?;
-        let was_stopped = provider.machines.detect_shutdown(id).is_some();
+        let was_stopped = provider.services.detect_shutdown(id).is_some();
         // A forest that has crashed has no node to stop, but counts as stopped afterwards.
         change.target.tasks.push(Task::Stop(if was_stopped { Vec::new() } else { record.members.clone() }));
         let mut report = change.run().await?;

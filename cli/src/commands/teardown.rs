@@ -67,7 +67,7 @@ impl TeardownArgs {
         let mut progress = cx.ui.progress();
         let result = self.destroy(provider, &record, &kept, &mut results, &mut progress, cx).await;
 
-        report.cost = provider.machines.cost().await;
+        report.cost = provider.services.cost().await;
         report.add_results(results);
         match result {
             Ok(()) => report.add_line(&format!("{id} has been torn down")),

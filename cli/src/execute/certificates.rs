@@ -73,7 +73,14 @@ pub(super) fn require_public_addresses(
 /// Has the provider let the CA in, before the nodes get `target`. A failed validation is not repeated soon.
 pub(super) async fn prepare_validation(executor: &Executor<'_>, target: &ForestDocument) {
     let forest = &executor.forest;
-    if let Err(error) = forest.provider.machines.prepare_validation(&forest.record, target).await {
+    let services = &forest.provider.services;
+    let (Some(firewall), Some(dns)) = (&services.firewall, &services.dns) else { return };
+
+    let prepare = async {
+        firewall.open_challenge_port(&forest.record).await?;
+        dns.publish_planned(&forest.record, target).await
+    };
+    if let Err(error) = prepare.await {
         executor.cx.ui.print_warning(&format!(
             "the CA may be unable to validate the nodes at first: {}",
             error.message
@@ -181,7 +188,7 @@ impl HostnameOwners {
             return Self::default();
         }
 
-        let Ok(managed) = forest.provider.machines.managed_hostnames(&forest.record, &names).await else {
+        let Ok(managed) = forest.provider.services.managed_hostnames(&forest.record, &names).await else {
             return Self::default();
         };
         names.retain(|name| !managed.names.contains(name));

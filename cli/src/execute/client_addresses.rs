@@ -8,7 +8,7 @@ use forest_core::rpc::ListClients;
 
 use super::{Executor, load_balancer};
 use crate::error::CliError;
-use crate::machines::ManagedHostnames;
+use crate::machines::services::ManagedHostnames;
 use crate::plan::locked_out_clients::ClientAccessChange;
 use crate::plan::{Operation, Plan};
 use crate::ui::progress::ProgressReporter;
@@ -70,7 +70,7 @@ pub(super) async fn assess_clients(executor: &Executor<'_>, plan: &mut Plan) -> 
         });
     let managed = match concerns_dns && !hostnames.is_empty() {
         true => {
-            executor.forest.provider.machines.managed_hostnames(&executor.forest.record, hostnames).await?
+            executor.forest.provider.services.managed_hostnames(&executor.forest.record, hostnames).await?
         }
         false => ManagedHostnames::default(),
     };
@@ -89,10 +89,11 @@ pub(super) async fn publish_addresses(
     executor: &Executor<'_>,
     withdrawn: &[NodeId],
 ) -> Result<Duration, CliError> {
-    if executor.document.spec.clients.hostnames.is_empty() {
-        return Ok(Duration::ZERO);
+    let has_hostnames = !executor.document.spec.clients.hostnames.is_empty();
+    match &executor.forest.provider.services.dns {
+        Some(dns) if has_hostnames => dns.publish(&executor.forest.record, withdrawn).await,
+        _ => Ok(Duration::ZERO),
     }
-    executor.forest.provider.machines.publish_addresses(&executor.forest.record, withdrawn).await
 }
 
 /// Withdraws `nodes`, and lets those that are running serve clients until no resolver has their addresses. A resumed

@@ -36,7 +36,7 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 fn provider<'a>(executor: &Executor<'a>) -> Option<&'a dyn LoadBalancers> {
-    executor.forest.provider.machines.load_balancers()
+    executor.forest.provider.services.load_balancers.as_deref()
 }
 
 fn ordered_in<'e>(executor: &'e Executor<'_>) -> Option<&'e str> {

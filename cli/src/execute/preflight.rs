@@ -118,8 +118,10 @@ pub(crate) async fn preflight(
     if document.spec.hetzner != executor.document.spec.hetzner {
         order_machines(executor, document, &[], registry).await?;
     }
-    if operations.iter().any(may_add_firewall_rules) {
-        executor.forest.provider.machines.check_firewall(&executor.forest.record, document, &started).await?;
+    if let Some(firewall) = &executor.forest.provider.services.firewall
+        && operations.iter().any(may_add_firewall_rules)
+    {
+        firewall.check_size(&executor.forest.record, document, &started).await?;
     }
     if !executor.is_new && operations.iter().any(updates_firewall) {
         describe_firewall(executor, document, summary).await;
@@ -135,7 +137,8 @@ pub(crate) async fn preflight(
 
 /// Adds the changes to the cloud firewall to the plan, and warns of the rules that expose a port.
 async fn describe_firewall(executor: &Executor<'_>, target: &ForestDocument, summary: &mut PlanSummary) {
-    match executor.forest.provider.machines.review_firewall(&executor.forest, target).await {
+    let Some(firewall) = &executor.forest.provider.services.firewall else { return };
+    match firewall.review(&executor.forest, target).await {
         Ok(review) => {
             for change in review.changes {
                 summary.add(ChangeAction::Change, "cloud firewall", change);

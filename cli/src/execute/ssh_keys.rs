@@ -22,7 +22,7 @@ use crate::ui::progress::ProgressReporter;
 /// # Errors
 /// Fails with `ssh_no_key` if a new server would get no key, or if a removal might lock this machine out.
 pub(super) async fn select(executor: &mut Executor<'_>, plan: &mut Plan) -> Result<(), CliError> {
-    let Some(store) = executor.forest.provider.machines.ssh_key_store() else { return Ok(()) };
+    let Some(store) = executor.forest.provider.services.ssh_keys.as_deref() else { return Ok(()) };
 
     for operation in &mut plan.operations {
         let Operation::Task(Task::UpdateSshKeys(update)) = operation else { continue };
@@ -107,7 +107,7 @@ fn require_own_key_stays(
 }
 
 fn require_store<'a>(forest: &LocatedForest<'a>) -> Result<&'a dyn SshKeyStore, CliError> {
-    forest.provider.machines.ssh_key_store().ok_or_else(|| {
+    forest.provider.services.ssh_keys.as_deref().ok_or_else(|| {
         let message = format!("morpheus does not manage the ssh keys of forest {}", forest.record.id);
         CliError::new(Reason::NotSupported, message)
     })

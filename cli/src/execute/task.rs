@@ -8,7 +8,6 @@ use forest_core::diagnosis::{Remedy, RemedyAction};
 use forest_core::output::PromoteOutput;
 use forest_core::rpc;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
-use forest_core::spec::MachineProviderKind;
 use forest_core::streams::declared::{DeclarationRefusal, RemovedDeclaration};
 use forest_core::streams::restore::RestoreReport;
 use forest_core::streams::verification::{StreamVerification, VerificationOutcome, VerificationReport};
@@ -22,13 +21,16 @@ use crate::execute::revoke::resume_lockout;
 use crate::execute::rotation::{ClientCaBundleReport, await_new_root};
 use crate::execute::sequence_gaps::advance_stream;
 use crate::execute::{ExecutionResults, Executor, ssh_keys};
-use crate::machines::{NodeOutcome, unmanaged_share_accounts_error};
+use crate::machines::NodeOutcome;
+use crate::machines::discovery::LocatedForest;
+use crate::machines::services::ShareAccounts;
 use crate::observe::backup::backups_of_created_streams;
 use crate::observe::backup::instances::existing_backups_warning;
 use crate::observe::node_result::{NodeResultStatus, PerNodeCommandResult};
 use crate::plan::declarations::comparison_request;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
+use crate::record::launch_options::restart_instructions;
 use crate::sanitize;
 use crate::transport::probe::NodeProbeAddress;
 use crate::ui::progress::ProgressReporter;
@@ -57,12 +59,10 @@ pub(super) async fn check_task(
     summary: &mut PlanSummary,
 ) -> Result<(), CliError> {
     match task {
-        Task::RotateShareAccounts
-            if executor.forest.provider.kind() != Some(MachineProviderKind::Hetzner) =>
-        {
-            Err(unmanaged_share_accounts_error(&executor.document.forest))
+        Task::RotateShareAccounts => {
+            require_share_accounts(&executor.forest)?;
+            executor.forest.all_targets().map(drop)
         }
-        Task::RotateShareAccounts => executor.forest.all_targets().map(drop),
         // Wrong credentials must not replace working ones. A new forest has no node to ask yet.
         Task::CheckBucket if executor.forest.record.status != ForestLifecycleStatus::Provisioning => {
             // The spec chooses both the endpoint and the variable whose value is sent to it as the key's ID.
@@ -86,13 +86,23 @@ pub(super) async fn check_task(
     }
 }
 
+/// Returns the provider's accounts on the share. Fails with `not_supported` if the operator has created the accounts.
+fn require_share_accounts<'a>(forest: &LocatedForest<'a>) -> Result<&'a dyn ShareAccounts, CliError> {
+    forest.provider.services.share_accounts.as_deref().ok_or_else(|| {
+        let id = &forest.record.id;
+        let message =
+            format!("morpheus does not manage the share accounts of forest {id}, so it cannot rotate them");
+        CliError::new(Reason::NotSupported, message)
+    })
+}
+
 pub(super) async fn run_task(
     executor: &mut Executor<'_>,
     task: &Task,
     progress: &mut ProgressReporter,
 ) -> Result<(), CliError> {
     let forest = &executor.forest;
-    let machines = &forest.provider.machines;
+    let processes = forest.provider.services.processes.as_deref();
 
     match task {
         Task::ApplyDeclarations(removed) => {
@@ -118,7 +128,10 @@ pub(super) async fn run_task(
         Task::PassVariables(names) => {
             let variables = executor.document.engine_variables().filter(|(name, _)| names.contains(name));
             let values: Vec<_> = variables.map(|(name, value)| (name.clone(), value.clone())).collect();
-            executor.results.tasks.lines.push(machines.set_env(&forest.record, &values, progress).await?);
+            executor.results.tasks.lines.push(match processes {
+                Some(processes) => processes.set_env(&forest.record, &values, progress).await?,
+                None => restart_instructions(&forest.record.launch_options, &values),
+            });
         }
         Task::AdvanceStream(gap) => advance_stream(executor, gap, progress).await?,
         Task::PinOperators => forest.pin_operators(&executor.document, progress).await?,
@@ -130,7 +143,7 @@ pub(super) async fn run_task(
             let mut outcomes = Vec::new();
             // An unreachable node must not block the others.
             for NodeProbeAddress { node, ip, .. } in &forest.nodes.targets {
-                let result = machines.rotate_share_account(forest, node, progress).await;
+                let result = require_share_accounts(forest)?.rotate(forest, node, progress).await;
                 outcomes.push(NodeOutcome { node: node.clone(), address: Some(ip.to_string()), result });
             }
             executor.results.add_outcomes(outcomes, NodeResultStatus::Pass)?;
@@ -147,8 +160,9 @@ pub(super) async fn run_task(
         Task::Restore(restore) => run_restore(executor, restore, progress).await?,
         Task::LockOut(node) => resume_lockout(executor, node, progress).await?,
         Task::Stop(_) => {
+            let Some(processes) = processes else { return Ok(()) };
             progress.set_status(forest.record.id.as_str(), "stopping");
-            let outcomes = machines.stop_all(&forest.record).await;
+            let outcomes = processes.stop_all(&forest.record).await;
             progress.clear();
             executor.results.add_outcomes(outcomes, NodeResultStatus::Stopped)?;
         }

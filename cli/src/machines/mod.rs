@@ -17,32 +17,29 @@ pub mod local;
 pub mod name_generator;
 pub(crate) mod new_operators;
 pub mod plant_preview;
+pub(crate) mod services;
 pub mod shutdown;
 pub mod ssh;
 pub(crate) mod ssh_keys;
 pub(crate) mod unmanaged;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::process::Child;
+use std::rc::Rc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use forest_basics::binary::EngineKind;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
-use forest_basics::secret::Secret;
 use forest_core::keys::{NodeKey, NodePublicKey};
 use forest_core::registry::Registry;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{AuthorizedKey, HetznerSpec, MachineProviderKind};
+use forest_core::spec::{AuthorizedKey, MachineProviderKind};
 
-use self::cost::MonthlyCost;
-use self::load_balancer::LoadBalancers;
 use self::plant_preview::{CloudPlantPreview, PlannedMachineInstall};
-use self::shutdown::ForestShutdown;
-use self::ssh_keys::SshKeyStore;
+use self::services::ProviderServices;
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;
@@ -50,7 +47,6 @@ use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, OrphanedResource};
 use crate::record::artifacts::{NodeBinaries, ShareArtifactRef};
-use crate::record::launch_options::restart_instructions;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
 use crate::share::registry_client::RegistryClient;
 use crate::transport::Transport;
@@ -68,9 +64,10 @@ pub struct NodeOutcome {
     pub result: Result<(), CliError>,
 }
 
-/// The share of a forest, the client that probes its nodes, and its machines.
+/// The share of a forest, the client that probes its nodes, its machines and the services beside them.
 pub(crate) struct Provider {
-    pub(crate) machines: Box<dyn Machines>,
+    pub(crate) machines: Rc<dyn Machines>,
+    pub(crate) services: ProviderServices,
     pub(crate) env: EnvironmentVariables,
     kind: Option<MachineProviderKind>,
     registry_client: RegistryClient,
@@ -191,29 +188,22 @@ impl Provider {
 impl Provider {
     /// Returns a provider of simulated cloud servers.
     pub(crate) fn simulated(
-        machines: Box<dyn Machines>,
+        machines: Rc<dyn Machines>,
+        services: ProviderServices,
         registry_client: RegistryClient,
         http: NodeProbeHttpClient,
         env: EnvironmentVariables,
     ) -> Self {
         let kind = Some(MachineProviderKind::Hetzner);
-        Self { machines, env, kind, registry_client, http }
+        Self { machines, services, env, kind, registry_client, http }
     }
 }
 
 /// The machines on which a forest's nodes run.
-///
-/// Only optional features have defaults: a cloud firewall, DNS records, a load balancer, ssh keys, binaries and accounts
-/// on the share, costs, and the control of local processes.
 #[async_trait(?Send)]
-pub(crate) trait Machines {
+pub(crate) trait Machines: NodeRevocation {
     /// Returns a forest without members that has a new provisioning ID and, if it is local, a network. Nothing is written.
     fn new_record(&self, registry: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError>;
-
-    /// Returns this device's defaults for the cloud servers of a new forest. No later command reads them.
-    fn server_defaults(&self) -> HetznerSpec {
-        HetznerSpec::default()
-    }
 
     /// Finds the machines and addresses of a forest, without logging in.
     async fn list(&self, registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult;
@@ -229,41 +219,6 @@ pub(crate) trait Machines {
     /// Deletes exactly the given leftovers, and makes the cloud firewall, DNS records and share accounts match the signed
     /// document. It never prompts.
     async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError>;
-
-    /// Compares the cloud firewall with the rules that the given document requires for the existing machines.
-    async fn review_firewall(
-        &self,
-        _: &LocatedForest<'_>,
-        _: &ForestDocument,
-    ) -> Result<FirewallReview, CliError> {
-        Ok(FirewallReview::default())
-    }
-
-    /// Fails if the cloud firewall cannot hold the rules of the given document once the given nodes have their machines.
-    async fn check_firewall(
-        &self,
-        _: &ForestRecord,
-        _: &ForestDocument,
-        _: &[NodeId],
-    ) -> Result<(), CliError> {
-        Ok(())
-    }
-
-    /// Returns those of the given host names whose DNS records the provider can keep current.
-    async fn managed_hostnames(&self, _: &ForestRecord, _: &[String]) -> Result<ManagedHostnames, CliError> {
-        Ok(ManagedHostnames::default())
-    }
-
-    /// Makes those records follow the signed members, and withdraws the given nodes. Returns the records' longest TTL.
-    async fn publish_addresses(&self, _: &ForestRecord, _: &[NodeId]) -> Result<Duration, CliError> {
-        Ok(Duration::ZERO)
-    }
-
-    /// Lets a CA validate the nodes for the given target, which is not signed yet: opens port 80 in the cloud firewall,
-    /// and publishes the target's host names. What the signed document requires stays in place.
-    async fn prepare_validation(&self, _: &ForestRecord, _: &ForestDocument) -> Result<(), CliError> {
-        Ok(())
-    }
 
     /// Checks that the given nodes can be created, finished or started again, and changes nothing but caches.
     ///
@@ -300,17 +255,6 @@ pub(crate) trait Machines {
     /// Does the provider's part of [`Provider::clean_up_after_teardown`].
     async fn forget_forest(&self, record: &ForestRecord) -> Result<(), CliError>;
 
-    /// Ends a compromised node's access to the share as far as the provider can, and keeps its data. Returns instructions
-    /// if the operator must do the rest. It must not depend on the node, or on anything that the node can write.
-    async fn end_share_access(
-        &self,
-        record: &ForestRecord,
-        node: &NodeId,
-    ) -> Result<Option<String>, CliError>;
-
-    /// Gives up the machine of a compromised node, without logging in to it.
-    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError>;
-
     /// Looks for a copy of an artifact that this machine's cache lacks, and returns whether nodes can get it now. A
     /// node's copy is put into the cache if it has the right digest.
     async fn find_artifact(
@@ -322,52 +266,21 @@ pub(crate) trait Machines {
     /// Deletes those of the named files from the share that no forest in the registry lists. It is called under the
     /// registry's write lease, so a forest that is recorded concurrently is either seen here or finds the files gone.
     fn delete_unused_artifacts(&self, _: &Registry, _: &[String]) {}
+}
 
-    /// Stops all nodes of a local forest at once and keeps their data. Returns the result for each node.
-    async fn stop_all(&self, _: &ForestRecord) -> Vec<NodeOutcome> {
-        Vec::new()
-    }
-
-    /// Returns how the forest's processes ended, if none is running. That is never known of remote machines.
-    fn detect_shutdown(&self, _: &ForestId) -> Option<ForestShutdown> {
-        None
-    }
-
-    /// Configures the nodes to pass these signed variables to their engines, or asks the operator to do so. Returns a
-    /// message that says when they take effect.
-    async fn set_env(
+/// The means to lock a compromised node out.
+#[async_trait(?Send)]
+pub(crate) trait NodeRevocation {
+    /// Ends a compromised node's access to the share as far as the provider can, and keeps its data. Returns instructions
+    /// if the operator must do the rest. It must not depend on the node, or on anything that the node can write.
+    async fn end_share_access(
         &self,
         record: &ForestRecord,
-        values: &[(String, Secret)],
-        _: &mut ProgressReporter,
-    ) -> Result<String, CliError> {
-        Ok(restart_instructions(&record.launch_options, values))
-    }
+        node: &NodeId,
+    ) -> Result<Option<String>, CliError>;
 
-    /// Gives a node a new account for the share, and revokes the old one. After a failure, one of them still works.
-    async fn rotate_share_account(
-        &self,
-        forest: &LocatedForest<'_>,
-        _: &NodeId,
-        _: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        Err(unmanaged_share_accounts_error(&forest.record.id))
-    }
-
-    /// Returns the store of the machines' ssh keys, if the spec decides who may log in.
-    fn ssh_key_store(&self) -> Option<&dyn SshKeyStore> {
-        None
-    }
-
-    /// Returns the provider's load balancers, if it has any.
-    fn load_balancers(&self) -> Option<&dyn LoadBalancers> {
-        None
-    }
-
-    /// Returns the current cost of the provider's resources, or `None` if there is no cost or it is unknown.
-    async fn cost(&self) -> Option<MonthlyCost> {
-        None
-    }
+    /// Gives up the machine of a compromised node, without logging in to it.
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError>;
 }
 
 /// Machines that have passed the provider's checks, and can be created.
@@ -444,32 +357,6 @@ pub(crate) fn unwiped_disk_note(forest: &ForestId, disk: &str) -> String {
         "unless {disk} is wiped, it keeps a CA that can pose as the forest to clients; in that case, run \
          `morpheus auth rotate {forest} --ca` afterwards"
     )
-}
-
-/// Returns the refusal to rotate share accounts that the operator has created.
-pub(crate) fn unmanaged_share_accounts_error(forest: &ForestId) -> CliError {
-    let message =
-        format!("morpheus does not manage the share accounts of forest {forest}, so it cannot rotate them");
-    CliError::new(Reason::NotSupported, message)
-}
-
-/// The differences between a cloud firewall and a forest's spec.
-#[derive(Default)]
-pub(crate) struct FirewallReview {
-    /// What the next update does, such as `opens 8081/tcp to ::/0`.
-    pub(crate) changes: Vec<String>,
-    /// A message for each rule that an update keeps, although it opens a port of the forest further than the spec does.
-    pub(crate) exposures: Vec<String>,
-}
-
-/// The names in `clients.hostnames` that follow the forest's nodes.
-#[derive(Default)]
-pub(crate) struct ManagedHostnames {
-    pub(crate) names: Vec<String>,
-    /// The addresses to which each of them leads now.
-    pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// Remarks about their existing records, for the plan.
-    pub(crate) notes: Vec<String>,
 }
 
 /// The machines and binaries of an order.

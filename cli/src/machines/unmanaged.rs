@@ -8,8 +8,9 @@ use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use super::context::{ForestAccess, OpenedForest};
+use super::services::ProviderServices;
 use super::{
-    MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeOutcome, Provider,
+    MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeOutcome, NodeRevocation, Provider,
     unmanaged_forest_error,
 };
 use crate::args::NodeBinaryAndMachineArgs;
@@ -43,7 +44,8 @@ pub(super) fn open(
         });
     }
     let provider = Provider {
-        machines: Box::new(UnmanagedMachines),
+        machines: std::rc::Rc::new(UnmanagedMachines),
+        services: ProviderServices::default(),
         env: env.clone(),
         kind: None,
         registry_client,
@@ -126,15 +128,18 @@ impl Machines for UnmanagedMachines {
         Ok(())
     }
 
+    async fn find_artifact(&self, _: &ForestRecord, _: &ShareArtifactRef) -> Result<bool, CliError> {
+        Ok(false)
+    }
+}
+
+#[async_trait(?Send)]
+impl NodeRevocation for UnmanagedMachines {
     async fn end_share_access(&self, record: &ForestRecord, _: &NodeId) -> Result<Option<String>, CliError> {
         Err(unmanaged_forest_error(&record.id))
     }
 
     async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
         self.destroy(record, node).await
-    }
-
-    async fn find_artifact(&self, _: &ForestRecord, _: &ShareArtifactRef) -> Result<bool, CliError> {
-        Ok(false)
     }
 }

@@ -247,9 +247,9 @@ impl<'a> Change<'a> {
 
         // A resumed or recreated forest has its settings already, whichever device planted it.
         if self.executor.is_new && inputs.lost.is_none() {
-            let defaults = self.executor.forest.provider.machines.server_defaults();
-            spec.hetzner.fill_server_settings(&defaults);
-            self.executor.options.binaries.hetzner.fill_server_settings(&defaults);
+            let defaults = &self.executor.forest.provider.services.server_defaults;
+            spec.hetzner.fill_server_settings(defaults);
+            self.executor.options.binaries.hetzner.fill_server_settings(defaults);
         }
         spec.hetzner.fill_server_settings(&self.observed.document.spec.hetzner);
 

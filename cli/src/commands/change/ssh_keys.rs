@@ -15,7 +15,7 @@ impl Change<'_> {
     pub(crate) async fn set_ssh_keys(&mut self, listed: &[AuthorizedKey]) -> Result<(), CliError> {
         self.executor.inputs.ssh_keys_of_file = listed.to_vec();
         let forest = &self.executor.forest;
-        let Some(store) = forest.provider.machines.ssh_key_store() else { return Ok(()) };
+        let Some(store) = forest.provider.services.ssh_keys.as_deref() else { return Ok(()) };
         if listed.is_empty() || self.target.is_planting() && forest.nodes.machines.is_empty() {
             return Ok(());
         }

@@ -16,7 +16,7 @@ impl Examination<'_> {
         if self.is_command_running || self.halt().is_some() {
             return None;
         }
-        let balancers = self.forest.provider.machines.load_balancers()?;
+        let balancers = self.forest.provider.services.load_balancers.as_deref()?;
         let review = match balancers.review(&self.forest.record, document, None).await {
             Ok(review) => review,
             Err(error) => return Some(format!("the load balancer was not checked: {error}")),

@@ -235,7 +235,7 @@ impl<'a> PageDataCollector<'a> {
         self.publish(|page_data| {
             page_data.probes = probes;
             page_data.is_stopped =
-                source.provider.machines.detect_shutdown(&source.record.id) == Some(ForestShutdown::Stopped);
+                source.provider.services.detect_shutdown(&source.record.id) == Some(ForestShutdown::Stopped);
             page_data.absent = source.nodes.absent.clone();
             page_data.probed_at = Timestamp::now();
         });

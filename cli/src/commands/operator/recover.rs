@@ -78,7 +78,7 @@ impl Recovery {
                 .or_else(|| forest.provider.registry_client().claimed_first_instance(id));
         }
 
-        let ssh_key = match forest.provider.machines.ssh_key_store() {
+        let ssh_key = match forest.provider.services.ssh_keys.as_deref() {
             Some(store) => store.own_key()?,
             None => None,
         };

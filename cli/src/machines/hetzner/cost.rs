@@ -1,5 +1,8 @@
 //! Computes the monthly cost of the resources that morpheus manages in a project, from the API's current prices.
 
+use std::time::Duration;
+
+use async_trait::async_trait;
 use forest_hetzner::endpoints::label_selector;
 use forest_hetzner::storage::{StorageBox, StorageBoxType};
 use forest_hetzner::types::{CloudServer, HetznerLocationPrice, HetznerServerType};
@@ -9,11 +12,23 @@ use super::context::HetznerProvider;
 use super::labels::{MANAGED_BY_LABEL, is_managed};
 use crate::error::CliError;
 use crate::machines::cost::MonthlyCost;
+use crate::machines::services::Billing;
+
+/// Timeout for fetching the cost. It is optional, so an unresponsive API must not hold up a command.
+const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[async_trait(?Send)]
+impl Billing for HetznerProvider {
+    async fn cost(&self) -> Option<MonthlyCost> {
+        let cost = tokio::time::timeout(COST_QUERY_TIMEOUT, self.fetch_cost()).await.ok()?;
+        cost.inspect_err(|err| tracing::info!(%err, "failed to fetch the project's cost")).ok()
+    }
+}
 
 impl HetznerProvider {
     /// Fetches the Hetzner project's billed resources and their prices. If Storage Boxes cannot be listed, the result
     /// leaves them out.
-    pub(super) async fn fetch_cost(&self) -> Result<MonthlyCost, CliError> {
+    async fn fetch_cost(&self) -> Result<MonthlyCost, CliError> {
         let api = self.api()?;
         let managed_selector = label_selector(&[MANAGED_BY_LABEL]);
         let (servers, balancers, types, currency) = try_join!(

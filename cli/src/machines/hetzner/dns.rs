@@ -7,6 +7,7 @@ mod selection;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, MemberState};
@@ -19,7 +20,7 @@ use self::selection::{DnsCandidate, NodeService, PublicationRule, allowed_addres
 use super::context::HetznerProvider;
 use super::hosts::probe_target;
 use crate::error::CliError;
-use crate::machines::ManagedHostnames;
+use crate::machines::services::{DnsRecords, ManagedHostnames};
 use crate::record::ForestRecord;
 use crate::transport::probe::liveness;
 
@@ -160,8 +161,9 @@ async fn send_changes(
     Ok(())
 }
 
-impl HetznerProvider {
-    pub(super) async fn find_managed_hostnames(
+#[async_trait(?Send)]
+impl DnsRecords for HetznerProvider {
+    async fn find_managed(
         &self,
         record: &ForestRecord,
         hostnames: &[String],
@@ -202,12 +204,7 @@ impl HetznerProvider {
         Ok(managed)
     }
 
-    /// Makes the records follow the signed document, without those of the `withdrawn` nodes. Returns their longest TTL.
-    pub(super) async fn update_dns(
-        &self,
-        record: &ForestRecord,
-        withdrawn: &[NodeId],
-    ) -> Result<Duration, CliError> {
+    async fn publish(&self, record: &ForestRecord, withdrawn: &[NodeId]) -> Result<Duration, CliError> {
         let document = self.registry_client.read_signed(&record.id)?;
         let rule =
             if document.spec.uses_acme() { PublicationRule::Certified } else { PublicationRule::Active };
@@ -223,12 +220,7 @@ impl HetznerProvider {
         desired.apply(self.api()?).await
     }
 
-    /// Publishes the host names of `target`, which has automatic certificates, beside those of the signed document.
-    pub(super) async fn publish_planned_hostnames(
-        &self,
-        record: &ForestRecord,
-        target: &ForestDocument,
-    ) -> Result<(), CliError> {
+    async fn publish_planned(&self, record: &ForestRecord, target: &ForestDocument) -> Result<(), CliError> {
         let mut hostnames = target.spec.clients.hostnames.clone();
         if hostnames.is_empty() {
             return Ok(());
@@ -246,7 +238,9 @@ impl HetznerProvider {
         }
         desired.apply(self.api()?).await.map(drop)
     }
+}
 
+impl HetznerProvider {
     /// Returns the members of `document` that have a server and are not `withdrawn`. It probes them if `rule` needs that.
     async fn find_dns_candidates(
         &self,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{ACME_CHALLENGE_PORT, ANY_NETWORK, ClientProtocol, PortSpec};
+use forest_core::spec::{ANY_NETWORK, ClientProtocol, PortSpec};
 use forest_hetzner::types::{CloudServer, FirewallRule};
 use ipnet::IpNet;
 
@@ -196,14 +196,8 @@ impl HetznerProvider {
         self.update_firewall_with(record, None).await
     }
 
-    /// Like [`Self::update_firewall`], but also opens the port on which a CA validates the nodes.
-    pub(super) async fn open_challenge_port(&self, record: &ForestRecord) -> Result<(), CliError> {
-        let from = vec![ANY_NETWORK.to_owned()];
-        let port = PortSpec { port: ACME_CHALLENGE_PORT, tls_port: None, certificate: None, from };
-        self.update_firewall_with(record, Some(&port)).await
-    }
-
-    async fn update_firewall_with(
+    /// Like [`Self::update_firewall`], but also opens `extra_port`.
+    pub(super) async fn update_firewall_with(
         &self,
         record: &ForestRecord,
         extra_port: Option<&PortSpec>,

@@ -1,14 +1,16 @@
-//! Compares a forest's Hetzner firewall with a signed or planned document, for plans and `doctor`. It changes nothing.
+//! Compares a forest's Hetzner firewall with a signed or planned document, for plans and `doctor`, and lets a CA through
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
-use forest_core::spec::EPHEMERAL_PORTS;
+use forest_core::spec::{ACME_CHALLENGE_PORT, ANY_NETWORK, EPHEMERAL_PORTS, PortSpec};
 use forest_hetzner::types::{CloudFirewall, FirewallRule};
 use ipnet::IpNet;
 
@@ -17,16 +19,17 @@ use super::firewall::{CloudFirewallPolicy, MAX_EFFECTIVE_RULES, is_managed, serv
 use super::labels::ForestCloudLabels;
 use super::server_settings::orders_ipv4;
 use crate::error::CliError;
-use crate::machines::FirewallReview;
 use crate::machines::discovery::LocatedForest;
+use crate::machines::services::{FirewallReview, ProviderFirewall};
 use crate::record::ForestRecord;
 use crate::ui::pluralize;
 
 /// Timeout for reading the firewall, which must not hold up a repair.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl HetznerProvider {
-    pub(super) async fn compare_firewall(
+#[async_trait(?Send)]
+impl ProviderFirewall for HetznerProvider {
+    async fn review(
         &self,
         forest: &LocatedForest<'_>,
         document: &ForestDocument,
@@ -67,9 +70,8 @@ impl HetznerProvider {
         Ok(FirewallReview { changes, exposures })
     }
 
-    /// Fails if the firewall of `document` would have too many rules while the servers of `started` run beside all present
-    /// ones. Hetzner would refuse them only after those servers have been bought.
-    pub(super) async fn check_firewall_size(
+    /// Hetzner would refuse too many rules only after the servers have been bought.
+    async fn check_size(
         &self,
         record: &ForestRecord,
         document: &ForestDocument,
@@ -97,6 +99,14 @@ impl HetznerProvider {
         Err(CliError::new(Reason::HetznerLimit, message).with_next(next))
     }
 
+    async fn open_challenge_port(&self, record: &ForestRecord) -> Result<(), CliError> {
+        let from = vec![ANY_NETWORK.to_owned()];
+        let port = PortSpec { port: ACME_CHALLENGE_PORT, tls_port: None, certificate: None, from };
+        self.update_firewall_with(record, Some(&port)).await
+    }
+}
+
+impl HetznerProvider {
     async fn read_firewall(&self, labels: &ForestCloudLabels) -> Result<Option<CloudFirewall>, CliError> {
         let selector = labels.forest_selector();
         let Ok(response) = tokio::time::timeout(READ_TIMEOUT, self.api()?.firewalls(&selector)).await else {

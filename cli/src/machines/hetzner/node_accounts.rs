@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use async_trait::async_trait;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::keys::NodeKey;
@@ -24,6 +25,7 @@ use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
 use super::user_data::CloudInitDataInputs;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
+use crate::machines::services::ShareAccounts;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
@@ -117,10 +119,13 @@ impl HetznerProvider {
             .filter(|account| is_gone(node_label(&account.labels)));
         Ok(accounts.delete_accounts(obsolete.map(|account| account.id).collect()).await?)
     }
+}
 
+#[async_trait(?Send)]
+impl ShareAccounts for HetznerProvider {
     /// Moves a node to a new account on the share. The node remounts with the new account before the old one is
     /// deleted. If an earlier attempt on this CLI host did not finish, its account is used.
-    pub(super) async fn rotate_node_account(
+    async fn rotate(
         &self,
         forest: &LocatedForest<'_>,
         node: &NodeId,

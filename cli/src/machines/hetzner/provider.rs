@@ -1,15 +1,14 @@
 //! The machines of cloud forests. `order` creates them, and `repair` compares them with the members.
 
+use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::rpc::AnyAgentRequest;
-use forest_core::signed_document::ForestDocument;
-use forest_core::spec::{HetznerSpec, MachineProviderKind};
+use forest_core::spec::MachineProviderKind;
 use forest_hetzner::types::{CloudServer, CloudServerStatus};
 use tokio::process::Command;
 
@@ -25,13 +24,12 @@ use super::ssh::{self, CloudSshClient};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
-use crate::machines::cost::MonthlyCost;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::machines::load_balancer::LoadBalancers;
-use crate::machines::ssh_keys::SshKeyStore;
+use crate::machines::services::{DnsRecords, ProviderServices};
 use crate::machines::{
-    FirewallReview, MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines,
-    ManagedHostnames, NodeMachine, NodeOutcome, Provider,
+    MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, NodeOutcome,
+    Provider,
 };
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
@@ -44,9 +42,6 @@ use crate::transport::ssh::{RPC_COMMAND_LINE, forwarding_options};
 use crate::transport::{NodeSession, StagingArea, Transport, TunnelUse};
 use crate::ui::progress::ProgressReporter;
 
-/// Timeout for fetching the project's monthly cost from the Hetzner API.
-const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Returns troubleshooting advice for a machine that does not respond.
 pub(crate) fn unreachable_hint(node: &NodeId) -> String {
     format!(
@@ -56,13 +51,24 @@ pub(crate) fn unreachable_hint(node: &NodeId) -> String {
 }
 
 impl From<HetznerProvider> for Provider {
-    fn from(machines: HetznerProvider) -> Self {
+    fn from(cloud: HetznerProvider) -> Self {
+        let cloud = Rc::new(cloud);
         Self {
             kind: Some(MachineProviderKind::Hetzner),
-            env: machines.env.clone(),
-            registry_client: machines.registry_client.clone(),
-            http: machines.http.clone(),
-            machines: Box::new(machines),
+            env: cloud.env.clone(),
+            registry_client: cloud.registry_client.clone(),
+            http: cloud.http.clone(),
+            services: ProviderServices {
+                firewall: Some(cloud.clone()),
+                dns: Some(cloud.clone()),
+                load_balancers: Some(cloud.clone()),
+                ssh_keys: Some(cloud.clone()),
+                share_accounts: Some(cloud.clone()),
+                billing: Some(cloud.clone()),
+                processes: None,
+                server_defaults: cloud.machine.spec_defaults(),
+            },
+            machines: cloud,
         }
     }
 }
@@ -71,10 +77,6 @@ impl From<HetznerProvider> for Provider {
 impl Machines for HetznerProvider {
     fn new_record(&self, _: &Registry, forest: &ForestId) -> Result<ForestRecord, CliError> {
         Ok(ForestRecord::new(forest, Some(MachineProviderKind::Hetzner)))
-    }
-
-    fn server_defaults(&self) -> HetznerSpec {
-        self.machine.spec_defaults()
     }
 
     /// Locates nodes from the registry and, if it is available, the Hetzner API's server list. Addresses from the API
@@ -142,55 +144,7 @@ impl Machines for HetznerProvider {
 
     async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError> {
         self.repair_resources(record, leftovers).await?;
-        self.update_dns(record, &[]).await.map(drop)
-    }
-
-    async fn review_firewall(
-        &self,
-        forest: &LocatedForest<'_>,
-        document: &ForestDocument,
-    ) -> Result<FirewallReview, CliError> {
-        self.compare_firewall(forest, document).await
-    }
-
-    async fn check_firewall(
-        &self,
-        record: &ForestRecord,
-        document: &ForestDocument,
-        started: &[NodeId],
-    ) -> Result<(), CliError> {
-        self.check_firewall_size(record, document, started).await
-    }
-
-    async fn managed_hostnames(
-        &self,
-        record: &ForestRecord,
-        hostnames: &[String],
-    ) -> Result<ManagedHostnames, CliError> {
-        self.find_managed_hostnames(record, hostnames).await
-    }
-
-    async fn publish_addresses(
-        &self,
-        record: &ForestRecord,
-        withdrawn: &[NodeId],
-    ) -> Result<Duration, CliError> {
-        self.update_dns(record, withdrawn).await
-    }
-
-    async fn prepare_validation(
-        &self,
-        record: &ForestRecord,
-        target: &ForestDocument,
-    ) -> Result<(), CliError> {
-        self.open_challenge_port(record).await?;
-        self.publish_planned_hostnames(record, target).await
-    }
-
-    /// The records go first, because Hetzner gives the server's addresses to other customers.
-    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        let dns_result = self.update_dns(record, std::slice::from_ref(node)).await;
-        self.destroy(record, node).await.and(dns_result).map(drop)
+        DnsRecords::publish(self, record, &[]).await.map(drop)
     }
 
     async fn order<'a>(
@@ -302,43 +256,6 @@ impl Machines for HetznerProvider {
         );
         let next = "if they are unused, delete them in the Hetzner Cloud Console";
         Err(CliError::new(Reason::HetznerNameTaken, message).with_next(next))
-    }
-
-    async fn rotate_share_account(
-        &self,
-        forest: &LocatedForest<'_>,
-        node: &NodeId,
-        progress: &mut ProgressReporter,
-    ) -> Result<(), CliError> {
-        self.rotate_node_account(forest, node, progress).await
-    }
-
-    fn ssh_key_store(&self) -> Option<&dyn SshKeyStore> {
-        Some(self)
-    }
-
-    fn load_balancers(&self) -> Option<&dyn LoadBalancers> {
-        Some(self)
-    }
-
-    async fn cost(&self) -> Option<MonthlyCost> {
-        // The cost is optional, so do not wait long for an unresponsive API.
-        let cost = tokio::time::timeout(COST_QUERY_TIMEOUT, self.fetch_cost()).await.ok()?;
-        match cost {
-            Ok(cost) => Some(cost),
-            Err(err) => {
-                tracing::info!(%err, "failed to fetch the project's cost");
-                None
-            }
-        }
-    }
-
-    async fn end_share_access(
-        &self,
-        record: &ForestRecord,
-        node: &NodeId,
-    ) -> Result<Option<String>, CliError> {
-        self.cut_off(record, node).await
     }
 
     async fn find_artifact(&self, _: &ForestRecord, artifact: &ShareArtifactRef) -> Result<bool, CliError> {

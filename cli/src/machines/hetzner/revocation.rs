@@ -1,6 +1,7 @@
 //! Cuts a compromised cloud server off. The servers come from the Hetzner API. The registry, which nodes can write,
 //! only helps to choose among forests of the same name.
 
+use async_trait::async_trait;
 use forest_basics::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 use forest_core::spec::MachineProviderKind;
@@ -12,6 +13,8 @@ use super::destroy::SERVER_DELETE_TIMEOUT;
 use super::instance::select_instance;
 use super::labels::ForestCloudLabels;
 use crate::error::CliError;
+use crate::machines::services::DnsRecords;
+use crate::machines::{Machines as _, NodeRevocation};
 use crate::record::ForestRecord;
 
 /// What the operator must do about a node that has no server in the forest.
@@ -44,9 +47,12 @@ impl HetznerProvider {
         let machines = owned.filter_map(|server| server.name.parse().ok()).collect();
         Ok(Some(record.with_members(machines)))
     }
+}
 
+#[async_trait(?Send)]
+impl NodeRevocation for HetznerProvider {
     /// Deletes the node's subaccount, and powers its server off, which also ends its open sessions and routes.
-    pub(super) async fn cut_off(
+    async fn end_share_access(
         &self,
         record: &ForestRecord,
         node: &NodeId,
@@ -75,5 +81,11 @@ impl HetznerProvider {
              uses the account, and run `sudo forest-agent remount` on the other nodes that use it.",
             self.share.username
         )))
+    }
+
+    /// The records go first, because Hetzner gives the server's addresses to other customers.
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        let dns_result = DnsRecords::publish(self, record, std::slice::from_ref(node)).await;
+        self.destroy(record, node).await.and(dns_result).map(drop)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::env::consts::ARCH;
+use std::rc::Rc;
 
 use async_trait::async_trait;
 use forest_basics::id::{ForestId, NodeId};
@@ -26,10 +27,11 @@ use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, OrphanedResource};
+use crate::machines::services::{LocalProcesses, ProviderServices};
 use crate::machines::shutdown::ForestShutdown;
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeAwaitingReadiness,
-    NodeMachine, NodeOutcome, Provider,
+    NodeMachine, NodeOutcome, NodeRevocation, Provider,
 };
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
 use crate::record::launch_options::StoredEngineLaunchOptions;
@@ -43,12 +45,14 @@ use crate::ui::progress::ProgressReporter;
 
 impl From<LocalForestProvider> for Provider {
     fn from(machines: LocalForestProvider) -> Self {
+        let machines = Rc::new(machines);
         Self {
             kind: Some(MachineProviderKind::Local),
             env: machines.env.clone(),
             registry_client: machines.registry_client.clone(),
             http: machines.http.clone(),
-            machines: Box::new(machines),
+            services: ProviderServices { processes: Some(machines.clone()), ..ProviderServices::default() },
+            machines,
         }
     }
 }
@@ -212,19 +216,6 @@ impl Machines for LocalForestProvider {
         Ok(Box::new(LocalTransport { dir, cache: ArtifactCache::of(record, &self.env)?, env: &self.env }))
     }
 
-    /// Stops the node. Its processes run as the operator, so this rehearses a revocation and protects nothing.
-    async fn end_share_access(
-        &self,
-        record: &ForestRecord,
-        node: &NodeId,
-    ) -> Result<Option<String>, CliError> {
-        self.stop_node(&record.id, node).await.map(|()| None)
-    }
-
-    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        self.destroy(record, node).await
-    }
-
     async fn find_artifact(
         &self,
         record: &ForestRecord,
@@ -279,7 +270,26 @@ impl Machines for LocalForestProvider {
         let _ = std::fs::remove_dir(self.layout.forests());
         Ok(())
     }
+}
 
+#[async_trait(?Send)]
+impl NodeRevocation for LocalForestProvider {
+    /// Stops the node. Its processes run as the operator, so this rehearses a revocation and protects nothing.
+    async fn end_share_access(
+        &self,
+        record: &ForestRecord,
+        node: &NodeId,
+    ) -> Result<Option<String>, CliError> {
+        self.stop_node(&record.id, node).await.map(|()| None)
+    }
+
+    async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.destroy(record, node).await
+    }
+}
+
+#[async_trait(?Send)]
+impl LocalProcesses for LocalForestProvider {
     async fn stop_all(&self, record: &ForestRecord) -> Vec<NodeOutcome> {
         let mut nodes = self.nodes_with_directory(&record.id);
         nodes.sort_by_key(|node| record::node_number(node.as_str()));

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -25,8 +26,10 @@ use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
+use crate::machines::services::ProviderServices;
 use crate::machines::{
-    MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, NodeOutcome, Provider,
+    MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, NodeOutcome, NodeRevocation,
+    Provider,
 };
 use crate::record::artifacts::ShareArtifactRef;
 use crate::record::{ForestRecord, deployment};
@@ -49,7 +52,8 @@ impl From<SshProvider> for Provider {
             env: machines.env.clone(),
             registry_client: machines.registry_client.clone(),
             http: machines.http.clone(),
-            machines: Box::new(machines),
+            services: ProviderServices::default(),
+            machines: Rc::new(machines),
         }
     }
 }
@@ -236,6 +240,27 @@ impl Machines for SshProvider {
         }
     }
 
+    async fn find_artifact(
+        &self,
+        record: &ForestRecord,
+        artifact: &ShareArtifactRef,
+    ) -> Result<bool, CliError> {
+        for (node, machine) in &self.load_inventory(record).unwrap_or_default().machines {
+            if let Ok(connection) = self.ssh.connect_to_node(node, machine).await
+                && let Some(bytes) = connection.download_artifact(artifact).await
+            {
+                return ArtifactCache::of(record, &self.env)?
+                    .insert(artifact, bytes.as_slice())
+                    .map(|()| true);
+            }
+            tracing::info!(%node, file = artifact.file.as_str(), "the node has no usable copy of the file");
+        }
+        Ok(false)
+    }
+}
+
+#[async_trait(?Send)]
+impl NodeRevocation for SshProvider {
     async fn end_share_access(&self, _: &ForestRecord, _: &NodeId) -> Result<Option<String>, CliError> {
         let share_steps = match &self.node_access {
             // The host refuses the node's key from the moment at which it has the revocation.
@@ -258,24 +283,6 @@ impl Machines for SshProvider {
             retire_machine(document, node)?;
             revoke_machine(document, node)
         })
-    }
-
-    async fn find_artifact(
-        &self,
-        record: &ForestRecord,
-        artifact: &ShareArtifactRef,
-    ) -> Result<bool, CliError> {
-        for (node, machine) in &self.load_inventory(record).unwrap_or_default().machines {
-            if let Ok(connection) = self.ssh.connect_to_node(node, machine).await
-                && let Some(bytes) = connection.download_artifact(artifact).await
-            {
-                return ArtifactCache::of(record, &self.env)?
-                    .insert(artifact, bytes.as_slice())
-                    .map(|()| true);
-            }
-            tracing::info!(%node, file = artifact.file.as_str(), "the node has no usable copy of the file");
-        }
-        Ok(false)
     }
 }
 

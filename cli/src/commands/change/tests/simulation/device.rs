@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
@@ -29,6 +30,7 @@ use crate::execute::{ExecutionOptions, Executor};
 use crate::host::environment::{EnvironmentVariables, OPERATOR_KEY_VARIABLE};
 use crate::machines::Provider;
 use crate::machines::context::{CliCommandContext, OpenedForest};
+use crate::machines::services::ProviderServices;
 use crate::observe::signed_document::SilentAgents;
 use crate::plan::summary::PlanSummary;
 use crate::plan::tests::model::{Power, TargetEdit};
@@ -185,8 +187,14 @@ impl Device {
         let share = RegistryClient::simulated(connection.clone(), false).with_operator(None, &env);
         let mut http = NodeProbeHttpClient::new().unwrap();
         http.simulated_agents = Some(Arc::new(connection.clone()));
-        let machines = SimulatedMachines { connection: connection.clone(), share: share.clone() };
-        let provider = Provider::simulated(Box::new(machines), share, http, env.clone());
+        let machines = Rc::new(SimulatedMachines { connection: connection.clone(), share: share.clone() });
+        let services = ProviderServices {
+            ssh_keys: Some(Rc::new(connection.clone())),
+            share_accounts: Some(machines.clone()),
+            processes: Some(machines.clone()),
+            ..ProviderServices::default()
+        };
+        let provider = Provider::simulated(machines, services, share, http, env.clone());
         let ui =
             Ui::new(&GlobalArgs { yes: true, quiet: true, json: true, ..GlobalArgs::default() }, &env, []);
         let lock = OperationLock::default();

@@ -20,10 +20,12 @@ use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
-use crate::machines::ssh_keys::{AuthorizedKeysFile, SshKeyStore};
+use crate::machines::services::{LocalProcesses, ShareAccounts};
+use crate::machines::shutdown::ForestShutdown;
+use crate::machines::ssh_keys::{AuthorizedKeysFile, SshKeyStore as _};
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeAwaitingReadiness,
-    NodeMachine, NodeOutcome,
+    NodeMachine, NodeOutcome, NodeRevocation,
 };
 use crate::plan::tests::model::Power;
 use crate::record::ForestRecord;
@@ -144,6 +146,13 @@ impl Machines for SimulatedMachines {
         unreachable!("a teardown is not simulated")
     }
 
+    async fn find_artifact(&self, _: &ForestRecord, _: &ShareArtifactRef) -> Result<bool, CliError> {
+        Ok(true)
+    }
+}
+
+#[async_trait(?Send)]
+impl NodeRevocation for SimulatedMachines {
     async fn end_share_access(&self, _: &ForestRecord, _: &NodeId) -> Result<Option<String>, CliError> {
         Ok(None)
     }
@@ -151,13 +160,12 @@ impl Machines for SimulatedMachines {
     async fn discard_machine(&self, record: &ForestRecord, id: &NodeId) -> Result<(), CliError> {
         self.destroy(record, id).await
     }
+}
 
-    async fn find_artifact(&self, _: &ForestRecord, _: &ShareArtifactRef) -> Result<bool, CliError> {
-        Ok(true)
-    }
-
-    fn ssh_key_store(&self) -> Option<&dyn SshKeyStore> {
-        Some(&self.connection)
+#[async_trait(?Send)]
+impl LocalProcesses for SimulatedMachines {
+    fn detect_shutdown(&self, _: &ForestId) -> Option<ForestShutdown> {
+        None
     }
 
     async fn stop_all(&self, record: &ForestRecord) -> Vec<NodeOutcome> {
@@ -176,8 +184,11 @@ impl Machines for SimulatedMachines {
         self.connection.apply(|forest| forest.completed_work.insert("passing variables".to_owned()));
         Ok(String::new())
     }
+}
 
-    async fn rotate_share_account(
+#[async_trait(?Send)]
+impl ShareAccounts for SimulatedMachines {
+    async fn rotate(
         &self,
         _: &LocatedForest<'_>,
         id: &NodeId,

@@ -125,6 +125,7 @@ impl TeardownArgs {
             undo_command: None,
         });
 
+        let machines = provider.machines(&record.id)?;
         let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
         let destroy_all = async |registry: &Registry| {
             // A built-in share disappears with its host, and the lock with it.
@@ -132,12 +133,12 @@ impl TeardownArgs {
                 cx.lock.release();
             }
             results.add_outcomes(
-                provider.machines.destroy_all(registry, record, options, progress).await?,
+                machines.destroy_all(registry, record, options, progress).await?,
                 NodeResultStatus::Removed,
             )
         };
         let delete_files = |registry: &Registry, files: &[String]| {
-            provider.machines.delete_unused_artifacts(registry, files);
+            machines.delete_unused_artifacts(registry, files);
         };
 
         if let Err(error) = teardown(provider.registry_client(), record, destroy_all, delete_files).await {

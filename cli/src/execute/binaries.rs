@@ -155,9 +155,9 @@ async fn stage(
     artifact: &ShareArtifactRef,
     progress: &mut ProgressReporter,
 ) -> Result<BinaryDownloadUrlAndDigest, CliError> {
-    let LocatedForest { provider, record, .. } = forest;
+    let record = &forest.record;
     if !area.has(artifact).await? {
-        if !cache.contains(artifact) && !provider.machines.find_artifact(record, artifact).await? {
+        if !cache.contains(artifact) && !forest.machines()?.find_artifact(record, artifact).await? {
             return Err(missing_binary_error(record, role, artifact, cache));
         }
         cache.stage(artifact, area, progress).await?;

@@ -320,7 +320,7 @@ impl<'a> Executor<'a> {
             Operation::Task(task) => task::run_task(self, task, progress).await?,
             Operation::DeliverDocument { nodes } => delivery::offer_document(self, nodes).await,
             Operation::CleanUp(leftovers) => {
-                self.forest.provider.machines.reconcile(&self.forest.record, leftovers).await?;
+                self.forest.machines()?.reconcile(&self.forest.record, leftovers).await?;
                 self.share().clean_registry(&self.forest.record.id)?;
             }
             Operation::ResolveFork => {

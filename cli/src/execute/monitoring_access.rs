@@ -47,7 +47,7 @@ pub(super) async fn allow_this_machine(
     executor
         .sign(|document| document.spec.monitoring_from = Some(networks.iter().cloned().collect()))
         .await?;
-    provider.machines.reconcile(&executor.forest.record, &[]).await?;
+    executor.forest.machines()?.reconcile(&executor.forest.record, &[]).await?;
 
     // The port may also be blocked on the way to a node, which is not an error.
     let targets: BTreeMap<_, _> = direct.map(|target| (target.node.clone(), target)).collect();

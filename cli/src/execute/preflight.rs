@@ -164,10 +164,8 @@ pub(crate) async fn order_machines<'e>(
         Some(order) => order,
         None => {
             let record = executor.forest.record.with_document(target)?;
-            executor
-                .forest
-                .provider
-                .machines
+            let machines = executor.forest.machines()?;
+            machines
                 .order(registry, &record, nodes, &executor.options.binaries, executor.downloader())
                 .await?
         }

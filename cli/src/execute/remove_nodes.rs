@@ -204,7 +204,7 @@ async fn remove_node(
     executor.sign(|document| document.retire(node)).await?;
     executor.share().clean_registry(&record.id)?;
     progress.set_status(node.as_str(), "removing the node");
-    executor.forest.provider.machines.destroy(record, node).await
+    executor.forest.machines()?.destroy(record, node).await
 }
 
 /// Tells the node to leave, or has another node forget it if it is dead.

@@ -130,10 +130,9 @@ async fn cut_off(
     progress.set_status(node.as_str(), "closing its routes");
     let recipients: Vec<NodeId> = executor.document.admitted_nodes().cloned().collect();
     // A member that misses the delivery asks its peers, and is reported later if that fails too.
-    let (_, instructions) = tokio::join!(
-        forest.deliver_document(&recipients),
-        forest.provider.machines.end_share_access(&forest.record, node)
-    );
+    let machines = forest.machines()?;
+    let (_, instructions) =
+        tokio::join!(forest.deliver_document(&recipients), machines.end_share_access(&forest.record, node));
     let advice =
         instructions?.map(|text| format!("{node} can delay changes while it reaches the share. {text}"));
     executor.results.tasks.lines.extend(advice);
@@ -187,7 +186,7 @@ async fn remove_revoked(
 
     // The provider needs the machine in order to try again.
     share_access?;
-    executor.forest.provider.machines.discard_machine(&executor.forest.record, node).await?;
+    executor.forest.machines()?.discard_machine(&executor.forest.record, node).await?;
     progress.finish(node.as_str(), "removed");
     require_no_gaps(&gaps)
 }

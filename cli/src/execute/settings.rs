@@ -68,7 +68,7 @@ pub(super) async fn apply_settings(
     }
     // A node that does not confirm must not keep a network that was removed from being locked out.
     if changes_ports {
-        forest.provider.machines.reconcile(&forest.record, &[]).await?;
+        forest.machines()?.reconcile(&forest.record, &[]).await?;
     }
 
     let causes = describe_gaps(&gaps);

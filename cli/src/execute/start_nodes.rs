@@ -147,7 +147,7 @@ pub(super) async fn withdraw_order(
 
     for node in &added {
         // The node may already have an account on the share.
-        executor.forest.provider.machines.destroy(&executor.forest.record, node).await?;
+        executor.forest.machines()?.destroy(&executor.forest.record, node).await?;
     }
     executor
         .sign(|document| {

@@ -29,7 +29,7 @@ pub(super) async fn encrypt_routes(
         return Ok(());
     }
 
-    forest.provider.machines.reconcile(&forest.record, &[]).await?;
+    forest.machines()?.reconcile(&forest.record, &[]).await?;
     let is_ready = async |node: &NodeId| {
         let report = forest.report_following(node, &executor.document).await?;
         find_obstacle(&report, members).map_or(Ok(()), |obstacle| Err(MemberGap::pending(obstacle)))

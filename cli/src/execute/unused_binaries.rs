@@ -41,7 +41,7 @@ fn delete_files(forest: &LocatedForest<'_>, registry: &Registry, files: &[String
     let mut kept = record::listed_artifacts(registry, &record.id);
     kept.extend(record.artifacts().map(|artifact| artifact.file.clone()));
     let unused: Vec<String> = files.iter().filter(|file| !kept.contains(file)).cloned().collect();
-    provider.machines.delete_unused_artifacts(registry, &unused);
+    provider.machines(&record.id)?.delete_unused_artifacts(registry, &unused);
     ArtifactCache::of(record, &provider.env)?.retain(&kept);
     Ok(())
 }

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::error::CliError;
 use crate::machines::shutdown::ForestShutdown;
-use crate::machines::{NodeMachine, Provider};
+use crate::machines::{Machines, NodeMachine, Provider, unmanaged};
 use crate::record::{ForestRecord, node_number};
 use crate::transport::Transport;
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
@@ -110,8 +110,16 @@ impl<'a> LocatedForest<'a> {
     /// Finds the addresses of a forest's nodes through its provider.
     pub(crate) async fn locate(provider: &'a Provider, registry: &Registry, record: ForestRecord) -> Self {
         provider.http().trust_forest(provider.registry_client(), &record.id);
-        let nodes = provider.machines.list(registry, &record).await;
+        let nodes = match &provider.machines {
+            Some(machines) => machines.list(registry, &record).await,
+            None => unmanaged::list(registry, &record),
+        };
         Self { provider, record, nodes }
+    }
+
+    /// Returns the machines. Fails with `not_supported` if the nodes were set up by hand.
+    pub(crate) fn machines(&self) -> Result<&'a dyn Machines, CliError> {
+        self.provider.machines(&self.record.id)
     }
 
     /// Reads the forest's current record and locates its nodes. Fails if the forest is being torn down.
@@ -193,7 +201,7 @@ impl<'a> LocatedForest<'a> {
     /// Returns the way to the machine of `node`, whose agent need not be running.
     pub(crate) async fn access(&self, node: &NodeId) -> Result<Box<dyn Transport + '_>, CliError> {
         self.nodes.hosts.as_ref().map_err(Clone::clone)?;
-        self.provider.machines.access(&self.record, node).await
+        self.machines()?.access(&self.record, node).await
     }
 
     /// Sends `request` to the agent of `node`, and shows its progress under the node's name.

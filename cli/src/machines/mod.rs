@@ -66,7 +66,8 @@ pub struct NodeOutcome {
 
 /// The share of a forest, the client that probes its nodes, its machines and the services beside them.
 pub(crate) struct Provider {
-    pub(crate) machines: Rc<dyn Machines>,
+    /// The machines, or `None` if the nodes were set up by hand.
+    machines: Option<Rc<dyn Machines>>,
     pub(crate) services: ProviderServices,
     pub(crate) env: EnvironmentVariables,
     kind: Option<MachineProviderKind>,
@@ -75,6 +76,11 @@ pub(crate) struct Provider {
 }
 
 impl Provider {
+    /// Returns the machines. Fails with `not_supported` if the nodes of `forest` were set up by hand.
+    pub(crate) fn machines(&self, forest: &ForestId) -> Result<&dyn Machines, CliError> {
+        self.machines.as_deref().ok_or_else(|| unmanaged_forest_error(forest))
+    }
+
     /// Returns the client for the registry and the signed documents.
     pub(crate) fn registry_client(&self) -> &RegistryClient {
         &self.registry_client
@@ -180,7 +186,7 @@ impl Provider {
             [] => cache.delete()?,
             kept => cache.retain(kept),
         }
-        self.machines.forget_forest(record).await
+        self.machines(&record.id)?.forget_forest(record).await
     }
 }
 
@@ -195,7 +201,7 @@ impl Provider {
         env: EnvironmentVariables,
     ) -> Self {
         let kind = Some(MachineProviderKind::Hetzner);
-        Self { machines, services, env, kind, registry_client, http }
+        Self { machines: Some(machines), services, env, kind, registry_client, http }
     }
 }
 

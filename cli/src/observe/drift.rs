@@ -17,7 +17,8 @@ pub(crate) async fn find_drift(
     observed: &ObservedForest,
     binaries: &NodeBinaryAndMachineArgs,
 ) -> Result<MachineDrift, CliError> {
-    let mut drift = forest.provider.machines.inspect(forest, binaries).await?;
+    let Ok(machines) = forest.machines() else { return Ok(MachineDrift::default()) };
+    let mut drift = machines.inspect(forest, binaries).await?;
     if let Some(node) = forest.unknown_machines().next()
         && !observed.reading.as_ref().is_some_and(DocumentReading::has_majority)
     {

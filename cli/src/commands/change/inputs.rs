@@ -112,7 +112,7 @@ impl<'a> Change<'a> {
             return Err(name_taken_error(id));
         }
 
-        let record = provider.machines.new_record(&registry, id)?;
+        let record = provider.machines(id)?.new_record(&registry, id)?;
         // A dry run creates no operator key, so the key is replaced when the document is signed.
         let mut document = first_document(id, record.provisioning_id.clone(), &operator_key::generate()?)?;
         document.share = provider.registry_client().is_built_in().then(ShareLocation::default);

@@ -68,7 +68,7 @@ impl From<HetznerProvider> for Provider {
                 processes: None,
                 server_defaults: cloud.machine.spec_defaults(),
             },
-            machines: cloud,
+            machines: Some(cloud),
         }
     }
 }

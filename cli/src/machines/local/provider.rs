@@ -52,7 +52,7 @@ impl From<LocalForestProvider> for Provider {
             registry_client: machines.registry_client.clone(),
             http: machines.http.clone(),
             services: ProviderServices { processes: Some(machines.clone()), ..ProviderServices::default() },
-            machines,
+            machines: Some(machines),
         }
     }
 }

@@ -53,7 +53,7 @@ impl From<SshProvider> for Provider {
             registry_client: machines.registry_client.clone(),
             http: machines.http.clone(),
             services: ProviderServices::default(),
-            machines: Rc::new(machines),
+            machines: Some(Rc::new(machines)),
         }
     }
 }

@@ -58,7 +58,7 @@ pub fn main() -> ExitCode {
         return code;
     }
 
-    match command_line::parse(args.iter().cloned(), || machines::dispatch::default_forest(&environment)) {
+    match command_line::parse(args.iter().cloned(), || machines::listing::default_forest(&environment)) {
         Ok((cli, args)) => {
             let ui = ui::Ui::new(&cli.global, &environment, args);
             if ui.shows_full_lists() {

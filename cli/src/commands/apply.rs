@@ -27,7 +27,7 @@ use crate::error::CliError;
 use crate::execute::task::require_no_refusals;
 use crate::execute::{ExecutionOptions, server_options};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
-use crate::machines::dispatch;
+use crate::machines::{dispatch, listing, spec_file};
 use crate::observe::state::ObservedForest;
 use crate::plan::first_declarations::foresee_refusals;
 use crate::plan::members::PruneOptions;
@@ -97,8 +97,8 @@ pub(super) async fn run(args: &ApplySpecArgs, cx: &CliCommandContext<'_>) -> Com
     let operation = ApplyOperation { args, spec, source: Arc::new(source) };
     let ForestSpec { name, provider: requested, .. } = &operation.spec;
 
-    dispatch::find_on_machines(&operation.spec, cx).await?;
-    let existing = match dispatch::find_forest(name, cx) {
+    spec_file::find_on_machines(&operation.spec, cx).await?;
+    let existing = match listing::find_forest(name, cx) {
         // A local forest does not depend on the configured share.
         Err(_) if *requested == Some(MachineProviderKind::Local) => None,
         result => result?,
@@ -108,7 +108,7 @@ pub(super) async fn run(args: &ApplySpecArgs, cx: &CliCommandContext<'_>) -> Com
         if let Some(provider) = &forest.provider {
             require_same_provider(&operation.spec, provider)?;
         }
-        dispatch::accept_signers(&operation.spec, cx)?;
+        spec_file::accept_signers(&operation.spec, cx)?;
         return cx.with_forest(name.as_str(), ForestAccess::Manage, |forest| operation.run(forest, cx)).await;
     }
 

@@ -20,7 +20,7 @@ use super::Cli;
 use crate::clients::keyring::ClientCredentialStore;
 use crate::config::{locate_config, registry};
 use crate::host::environment::EnvironmentVariables;
-use crate::machines::dispatch::forest_members;
+use crate::machines::listing::forest_members;
 use crate::machines::local::{layout, open_registry};
 use crate::share::registry_client::RegistryClient;
 use crate::ui::CliCommandResult;

@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::OPERATOR_KEY_VARIABLE;
 use crate::machines::context::CliCommandContext;
-use crate::machines::dispatch::ProvisionedShare;
+use crate::machines::hetzner::share_setup::{ProvisionedShare, provision_share, wait_for_share};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::ui::{CliCommandResult, CommandResult};
 
@@ -143,15 +143,9 @@ impl InitConfigArgs {
                 [("secrets.hetzner_api_token", token.expose()), ("registry.password", password.expose())];
             write_config(&path, &with_values(&original, &path, &values)?)
         };
-        let share = crate::machines::dispatch::provision_share(
-            &token,
-            &location,
-            self.storage_box.as_deref(),
-            saved_password,
-            cx,
-            save_draft,
-        )
-        .await?;
+        let share =
+            provision_share(&token, &location, self.storage_box.as_deref(), saved_password, cx, save_draft)
+                .await?;
 
         let ProvisionedShare { url, username, password, name } = share;
         let values = [
@@ -164,7 +158,7 @@ impl InitConfigArgs {
             ("registry.password", password.expose()),
         ];
         write_config(&path, &with_values(&original, &path, &values)?)?;
-        crate::machines::dispatch::wait_for_share(cx).await?;
+        wait_for_share(cx).await?;
 
         let text = format!(
             "wrote {}; the registry is on the Storage Box {name}\nnext:     run `morpheus config check`, then \

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
-use crate::machines::dispatch::{self, ForestListing};
+use crate::machines::listing::{self, ForestListing};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::record::ForestLifecycleStatus;
 use crate::ui::table::{Table, or_dash};
@@ -24,7 +24,7 @@ pub(super) struct ListOutput {
 }
 
 pub(super) fn run(cx: &CliCommandContext<'_>) -> CommandResult {
-    let dispatch::FoundForests { forests, registry_error: problem } = dispatch::list_forests(cx)?;
+    let listing::FoundForests { forests, registry_error: problem } = listing::list_forests(cx)?;
 
     let rows = forests.iter().map(|forest| {
         let status_text = status_column(forest);

@@ -7,9 +7,9 @@ use super::{
     check, completions, config, init, operator, promote, rebalance, repair, replace, restart, revoke, rotate,
     schema, start, stop, streams, verify,
 };
+use crate::machines::checks::check_setup;
 use crate::machines::context::CliCommandContext;
 use crate::machines::context::ForestAccess::{Manage, Observe};
-use crate::machines::dispatch;
 use crate::ui::CommandResult;
 
 /// The subcommands of `morpheus stream`.
@@ -117,7 +117,7 @@ impl ConfigCommand {
     pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> CommandResult {
         match self {
             Self::Init(args) => init::run(&args, cx).boxed_local().await,
-            Self::Check(args) => dispatch::check_setup(args.part, args.fix, cx).await,
+            Self::Check(args) => check_setup(args.part, args.fix, cx).await,
             Self::File(command) => config::run(&command, cx.config_path, cx.env),
             Self::Schema(args) => schema::run(&args),
             Self::Completions(args) => Ok(completions::run(&args)),

@@ -27,8 +27,9 @@ use crate::execute::signing::DocumentDestination;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch;
 use crate::machines::ssh::pool::SshConnections;
+use crate::machines::ssh::share::discover;
+use crate::machines::{dispatch, spec_file};
 use crate::observe::signed_document::SilentAgents;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
@@ -179,7 +180,7 @@ impl ForestOperatorCommand {
         match (self, dispatch::try_open_from_machines(self.forest(), cx).await) {
             // The known forest is opened instead, because it must not be replaced while its nodes still confirm it.
             (Self::Trust { forest, .. }, Err(error))
-                if error.reason == Reason::DocumentForeign && dispatch::is_spec_file(forest) =>
+                if error.reason == Reason::DocumentForeign && spec_file::is_spec_file(forest) =>
             {
                 dispatch::try_open_from_machines(load_spec(forest.as_ref())?.0.name.as_str(), cx).await
             }
@@ -422,8 +423,8 @@ async fn trust(
     let share = known.provider.registry_client();
     let reading = known.read_document(SilentAgents::AskMachines).await.ok();
     let mut discovered = None;
-    if dispatch::is_spec_file(name) && share.outage().is_some() {
-        let found = dispatch::discover(&load_spec(name.as_ref())?.0, cx).await?;
+    if spec_file::is_spec_file(name) && share.outage().is_some() {
+        let found = discover(&load_spec(name.as_ref())?.0, cx).await?;
         discovered = found.filter(|found| found.has_majority).map(|found| found.document.file().clone());
     }
     let confirmed_instance = reading.and_then(|reading| reading.confirmed_instance());

@@ -18,7 +18,8 @@ use crate::error::CliError;
 use crate::execute::{ExecutionOptions, Executor};
 use crate::machines::context::CliCommandContext;
 use crate::machines::local::REMOTE_FOREST_ADVICE;
-use crate::machines::{dispatch, name_generator};
+use crate::machines::ssh::share::built_in_forests;
+use crate::machines::{dispatch, listing, name_generator};
 use crate::transport::probe::client_urls;
 use crate::ui::CommandResult;
 
@@ -284,8 +285,8 @@ impl PlantForestArgs {
         target: MachineProviderKind,
         cx: &CliCommandContext<'_>,
     ) -> Result<ForestId, CliError> {
-        let local = dispatch::local_forest_names(cx.env)?;
-        let built_in = dispatch::built_in_forests(cx.env);
+        let local = listing::local_forest_names(cx.env)?;
+        let built_in = built_in_forests(cx.env);
         let is_local = |name: &ForestId| local.contains(&name.to_string());
         let Some(name) = &self.name else {
             return Ok(name_generator::generate_unused(rand::random(), |name| {

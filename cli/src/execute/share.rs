@@ -17,7 +17,7 @@ use forest_core::signed_document::{ShareLocation, TrustedDocument};
 use crate::error::CliError;
 use crate::execute::Executor;
 use crate::execute::commit::CommitFailure;
-use crate::machines::dispatch::signed_addresses;
+use crate::machines::ssh::signed_addresses;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::observe::signed_document::SilentAgents;
 use crate::plan::ShareMove;

@@ -1,15 +1,18 @@
-//! Collects the results of a provider's checks of the operator's setup, and reports them in a common format.
+//! Runs the providers' checks of the operator's setup, and reports them in a common format.
 
 use std::path::{Path, PathBuf};
 
 use clap::ValueEnum;
 use forest_basics::reason::{HealthStatus, Reason, ReceivedReasonCode};
+use forest_core::spec::MachineProviderKind;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::context::CliCommandContext;
+use super::{hetzner, ssh};
 use crate::binaries::binary_search::search_binary;
 use crate::binaries::elf::CpuArchitecture;
-use crate::config::locate_config;
+use crate::config::{self, locate_config};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::share::registry_client::{RegistryClient, run_trial_update};
@@ -174,4 +177,47 @@ impl<'a> SetupCheckCollector<'a> {
         let text = Table::new(&["part", "check", "status", ""], rows).with_key_columns(2).render();
         CliCommandResult::new(&SetupCheckOutput { status, checks: self.results }, text).with_error(problem)
     }
+}
+
+/// Checks the operator's setup for the providers that are in use.
+pub(crate) async fn check_setup(
+    selected_area: Option<SetupCheckArea>,
+    fix: bool,
+    cx: &CliCommandContext<'_>,
+) -> Result<CliCommandResult, CliError> {
+    let CliCommandContext { config_path, env, .. } = *cx;
+    let mut checks = SetupCheckCollector::new(config_path, env);
+    let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
+    let path = locate_config(config_path, env).path;
+    let config = path.as_ref().and_then(|path| config::CliConfig::load(path, env).ok());
+
+    if is_selected(SetupCheckArea::Config) {
+        if let Some(binary) = config.as_ref().and_then(|config| config.engine.binary_path()) {
+            let supported = crate::binaries::upgrade_check::require_supported_file(binary);
+            checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
+        }
+        checks.check_agent_binaries();
+    }
+
+    let has_api_token = || {
+        env.get("HCLOUD_TOKEN").or(env.get("HETZNER_API_TOKEN")).is_some()
+            || config.is_some()
+                && path.is_some_and(|path| !matches!(config::load_api_token(&path, env), Ok(None)))
+    };
+    let provider = config.as_ref().and_then(|config| config.provider);
+    let is_cloud = provider.map_or_else(has_api_token, |provider| provider == MachineProviderKind::Hetzner);
+    if fix && !(is_cloud && is_selected(SetupCheckArea::Storage)) {
+        let message = "--fix applies only to the part `storage` of a configuration for Hetzner Cloud";
+        return Err(CliError::usage(message).with_next("omit it"));
+    }
+
+    if is_cloud {
+        hetzner::check::check_setup(&mut checks, is_selected, fix).await;
+    } else {
+        ssh::check::check_setup(&mut checks, is_selected, cx);
+    }
+    if is_selected(SetupCheckArea::Storage) {
+        ssh::check::check_built_in_shares(&mut checks, cx);
+    }
+    Ok(checks.into_output())
 }

@@ -35,7 +35,7 @@ use crate::config::{load_spec, operator_key};
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
-use crate::machines::dispatch::is_spec_file;
+use crate::machines::spec_file::is_spec_file;
 use crate::share::registry_client::{RegistryClient, known_operators, revoked_keys};
 
 /// The name that selects the newest backup.

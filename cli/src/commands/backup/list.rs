@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::error::CliError;
 use crate::machines::context::CliCommandContext;
-use crate::machines::dispatch::{FoundForests, list_forests};
+use crate::machines::listing::{FoundForests, list_forests};
 use crate::observe::backup::instances::InstancePeriods;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust, operator_identity};

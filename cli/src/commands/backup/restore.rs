@@ -28,7 +28,7 @@ use crate::commands::change::Change;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
-use crate::machines::dispatch::find_on_machines;
+use crate::machines::spec_file::find_on_machines;
 use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup};
 use crate::plan::task::{BackupRestore, Task};
 use crate::sanitize;

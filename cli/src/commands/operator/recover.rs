@@ -13,7 +13,7 @@ use futures::future::join_all;
 
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
-use crate::machines::dispatch;
+use crate::machines::ssh;
 use crate::plan::defaults::ForestDefaults;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::record::{ForestRecord, deployment};
@@ -204,7 +204,7 @@ fn describe_discarded(document: Option<&ForestDocument>) -> String {
         }
     );
 
-    let mut kept = dispatch::describe_signed_machines(document);
+    let mut kept = ssh::describe_signed_machines(document);
     for (path, contents) in document.engine_files.iter() {
         kept.push(format!("engine file {path} with SHA-256 {}", Sha256::digest(contents)));
     }

@@ -14,7 +14,7 @@
 //! lost response nor two concurrent commands can create a duplicate.
 
 pub mod accounts;
-pub(super) mod activation;
+mod activation;
 pub(super) mod api_clients;
 pub mod artifacts;
 pub(super) mod check;
@@ -45,6 +45,7 @@ pub mod record;
 pub mod repair;
 mod revocation;
 mod server_settings;
+pub(crate) mod share_setup;
 pub mod ssh;
 pub mod ssh_key;
 mod ssh_key_store;

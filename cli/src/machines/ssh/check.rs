@@ -60,7 +60,7 @@ pub(in crate::machines) fn check_built_in_shares(
     checks: &mut SetupCheckCollector<'_>,
     cx: &CliCommandContext<'_>,
 ) {
-    for forest in share::known_forests(cx.env) {
+    for forest in share::built_in_forests(cx.env) {
         let result = share::open(&forest, cx)
             .and_then(|share| share.outage().map_or(Ok(format!("that of {forest} responds")), Err));
         let result =

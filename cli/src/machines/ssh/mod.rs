@@ -23,7 +23,7 @@ mod provider;
 mod provisioning;
 pub(crate) mod revocation;
 mod settings;
-pub(super) mod share;
+pub(crate) mod share;
 mod survey;
 mod transport;
 

@@ -34,7 +34,7 @@ pub(super) fn local_dir(forest: &ForestId, env: &EnvironmentVariables) -> Result
 }
 
 /// Returns the forests with a built-in share that this machine knows, and contacts none of them.
-pub(crate) fn known_forests(env: &EnvironmentVariables) -> Vec<ForestId> {
+pub(crate) fn built_in_forests(env: &EnvironmentVariables) -> Vec<ForestId> {
     let Ok(state_dir) = env.state_dir() else { return Vec::new() };
     let entries = state_dir.join(SHARES_DIR).read_dir().into_iter().flatten().flatten();
     let mut forests: Vec<ForestId> =

@@ -13,7 +13,7 @@ use super::{BackupForestArg, LATEST};
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
-use crate::machines::dispatch::is_spec_file;
+use crate::machines::spec_file::is_spec_file;
 use crate::share::bucket;
 use crate::share::registry_client::RegistryClient;
 

@@ -27,7 +27,7 @@ use crate::config::operator_key;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::CliCommandContext;
-use crate::machines::dispatch;
+use crate::machines::{dispatch, listing};
 use crate::observe::backup::OpenedBackup;
 use crate::observe::root_ca::rotation_note;
 use crate::record::ForestLifecycleStatus;
@@ -73,7 +73,7 @@ pub(super) async fn recreate_if_lost(
     let RestoreOperation { args, backup } = restore;
     // Under another name, a missing forest is more likely a typing error than a request for new machines.
     if *backup.repository.forest() != args.forest.id
-        || dispatch::find_forest(&args.forest.id, cx)?
+        || listing::find_forest(&args.forest.id, cx)?
             .is_some_and(|forest| forest.lifecycle_status() != Some(ForestLifecycleStatus::Provisioning))
     {
         return Ok(None);

@@ -22,8 +22,8 @@ use crate::execute::server_options::OPTIONS_WITH_SECRETS;
 use crate::execute::task::check_task;
 use crate::execute::unused_binaries::discard_refused;
 use crate::execute::{Executor, load_balancer, ssh_keys};
-use crate::machines::MachineQuote;
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, render_machine_installs};
+use crate::machines::{MachineQuote, OrderRequest};
 use crate::plan::logins::NeededLogins;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedServerOrder};
 use crate::plan::tunnel::tunnel_obstacle_error;
@@ -164,10 +164,10 @@ pub(crate) async fn order_machines<'e>(
         Some(order) => order,
         None => {
             let record = executor.forest.record.with_document(target)?;
-            let machines = executor.forest.machines()?;
-            machines
-                .order(registry, &record, nodes, &executor.options.binaries, executor.downloader())
-                .await?
+            let args = &executor.options.binaries;
+            let request =
+                OrderRequest { registry, record: &record, nodes, args, downloader: executor.downloader() };
+            executor.forest.machines()?.order(request).await?
         }
     };
     order.write_target(target)?;

@@ -205,11 +205,8 @@ pub(crate) async fn try_open_from_machines(
         };
         // The thief of a key must not be able to prevent a recovery by signing an invalid section.
         let record = identity.with_document(&document).unwrap_or(identity).with_members(nodes);
-        return Ok(Some(OpenedForest {
-            provider: SshProvider::open(registry_client, cx)?.into(),
-            registry,
-            record,
-        }));
+        let provider = SshProvider::open(registry_client, cx)?.into();
+        return Ok(Some(OpenedForest { provider, registry, record }));
     }
 
     let cloud = HetznerProvider::open(cx.config_path, cx.env).ok().filter(|cloud| cloud.api().is_ok());

@@ -228,18 +228,8 @@ pub(crate) trait Machines: NodeRevocation {
     /// document. It never prompts.
     async fn reconcile(&self, record: &ForestRecord, leftovers: &[OrphanedResource]) -> Result<(), CliError>;
 
-    /// Checks that the given nodes can be created, finished or started again, and changes nothing but caches.
-    ///
-    /// `record` is the target, which need not be signed yet. It has new nodes as joining members, and no binaries if
-    /// the forest is new. An order without nodes checks only the arguments.
-    async fn order<'a>(
-        &'a self,
-        registry: &Registry,
-        record: &ForestRecord,
-        nodes: &[NodeId],
-        args: &NodeBinaryAndMachineArgs,
-        downloader: NatsServerDownloader<'_>,
-    ) -> Result<Box<dyn MachineOrder + 'a>, CliError>;
+    /// Checks that the requested nodes can be created, finished or started again, and changes nothing but caches.
+    async fn order<'a>(&'a self, request: OrderRequest<'_>) -> Result<Box<dyn MachineOrder + 'a>, CliError>;
 
     /// Returns the way to a node's machine, which [`Self::list`] has found. The agent need not be running.
     async fn access<'a>(
@@ -289,6 +279,17 @@ pub(crate) trait NodeRevocation {
 
     /// Gives up the machine of a compromised node, without logging in to it.
     async fn discard_machine(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError>;
+}
+
+/// The machines that a command asks a provider for.
+pub(crate) struct OrderRequest<'a> {
+    pub(crate) registry: &'a Registry,
+    /// The target, which need not be signed yet. It has new nodes as joining members, and no binaries if the forest is new.
+    pub(crate) record: &'a ForestRecord,
+    /// The nodes to create, finish or start again. Without any, only `args` are checked.
+    pub(crate) nodes: &'a [NodeId],
+    pub(crate) args: &'a NodeBinaryAndMachineArgs,
+    pub(crate) downloader: NatsServerDownloader<'a>,
 }
 
 /// Machines that have passed the provider's checks, and can be created.

@@ -15,15 +15,15 @@ use super::offers::HetznerServerOffer;
 use super::server_settings::NewServerSettings;
 use super::storage_box::{require_access, require_unlocked};
 use crate::binaries::elf::CpuArchitecture;
-use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::config::EngineKind;
 use crate::error::CliError;
+use crate::machines::OrderRequest;
 use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
 use crate::record::{ForestLifecycleStatus, ForestRecord, artifacts};
+use crate::sanitize;
 use crate::transport::probe::has_ipv6;
 use crate::ui::{Ui, pluralize};
-use crate::{args, sanitize};
 
 /// Results of the checks that run before Hetzner servers are created.
 pub struct HetznerPreflightResult {
@@ -77,12 +77,9 @@ impl HetznerProvider {
     /// Returns a [`CliError`] with the first problem found and its remedy.
     pub(super) async fn run_preflight(
         &self,
-        registry: &Registry,
-        record: &ForestRecord,
-        nodes: &[NodeId],
-        args: &args::NodeBinaryAndMachineArgs,
-        downloader: NatsServerDownloader<'_>,
+        request: OrderRequest<'_>,
     ) -> Result<HetznerPreflightResult, CliError> {
+        let OrderRequest { registry, record, nodes, args, downloader } = request;
         let servers = self.resolve_server_settings(registry, record, nodes, &args.hetzner).await?;
         if !has_ipv6() && !servers.ipv4 {
             let message = "this machine has no IPv6 connectivity, and the nodes are IPv6-only";

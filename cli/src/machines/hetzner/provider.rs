@@ -22,14 +22,13 @@ use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
 use super::preview;
 use super::ssh::{self, CloudSshClient};
 use crate::args::NodeBinaryAndMachineArgs;
-use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::machines::load_balancer::LoadBalancers;
 use crate::machines::services::{DnsRecords, ProviderServices};
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeMachine, NodeOutcome,
-    Provider,
+    OrderRequest, Provider,
 };
 use crate::record::ForestRecord;
 use crate::record::artifacts::ShareArtifactRef;
@@ -147,15 +146,9 @@ impl Machines for HetznerProvider {
         DnsRecords::publish(self, record, &[]).await.map(drop)
     }
 
-    async fn order<'a>(
-        &'a self,
-        registry: &Registry,
-        record: &ForestRecord,
-        nodes: &[NodeId],
-        args: &NodeBinaryAndMachineArgs,
-        downloader: NatsServerDownloader<'_>,
-    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
-        let preflight = self.run_preflight(registry, record, nodes, args, downloader).await?;
+    async fn order<'a>(&'a self, request: OrderRequest<'_>) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        let OrderRequest { record, nodes, .. } = request;
+        let preflight = self.run_preflight(request).await?;
         self.check_names_available(&record.forest_labels(), nodes).await?;
         // A server that exists already costs nothing more.
         let new_nodes: Vec<NodeId> =

@@ -19,7 +19,6 @@ use super::{LocalForestProvider, ports, probe_target, process};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::elf::CpuArchitecture;
-use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform, resolve_file};
 use crate::config::EngineKind;
 use crate::error::CliError;
@@ -31,7 +30,7 @@ use crate::machines::services::{LocalProcesses, ProviderServices};
 use crate::machines::shutdown::ForestShutdown;
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeAwaitingReadiness,
-    NodeMachine, NodeOutcome, NodeRevocation, Provider,
+    NodeMachine, NodeOutcome, NodeRevocation, OrderRequest, Provider,
 };
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
 use crate::record::launch_options::StoredEngineLaunchOptions;
@@ -133,14 +132,8 @@ impl Machines for LocalForestProvider {
         Ok(())
     }
 
-    async fn order<'a>(
-        &'a self,
-        registry: &Registry,
-        record: &ForestRecord,
-        nodes: &[NodeId],
-        args: &NodeBinaryAndMachineArgs,
-        downloader: NatsServerDownloader<'_>,
-    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+    async fn order<'a>(&'a self, request: OrderRequest<'_>) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        let OrderRequest { registry, record, nodes, args, downloader } = request;
         let architecture = CpuArchitecture::from_target_name(ARCH).ok_or_else(|| {
             CliError::new(
                 Reason::NotSupported,

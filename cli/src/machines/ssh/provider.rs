@@ -22,14 +22,13 @@ use super::transport::SshTransport;
 use super::{NodeRegistryAccessMethod, SshProvider, share};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
-use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::machines::services::ProviderServices;
 use crate::machines::{
     MachineDrift, MachineOrder, MachineTeardownOptions, Machines, NodeMachine, NodeOutcome, NodeRevocation,
-    Provider,
+    OrderRequest, Provider,
 };
 use crate::record::artifacts::ShareArtifactRef;
 use crate::record::{ForestRecord, deployment};
@@ -78,15 +77,8 @@ impl Machines for SshProvider {
         Ok(())
     }
 
-    async fn order<'a>(
-        &'a self,
-        registry: &Registry,
-        record: &ForestRecord,
-        nodes: &[NodeId],
-        args: &NodeBinaryAndMachineArgs,
-        downloader: NatsServerDownloader<'_>,
-    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
-        Ok(Box::new(self.plan_order(registry, record, nodes, args, downloader).await?))
+    async fn order<'a>(&'a self, request: OrderRequest<'_>) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        Ok(Box::new(self.plan_order(request).await?))
     }
 
     async fn access<'a>(

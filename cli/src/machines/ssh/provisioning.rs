@@ -20,16 +20,14 @@ use super::peer_address::{PeerAddress, predict_auto_address};
 use super::plan::with_address;
 use super::survey::{MachinePlan, SurveyScope};
 use super::{SshProvider, departure};
-use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
-use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
 use crate::error::CliError;
 use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
 use crate::machines::plant_preview::{PlannedMachineInstall, PlannedStoreUse, placeholder_operator_section};
 use crate::machines::{
-    MachineDrift, MachineOrder, MachineQuote, Machines, NodeAwaitingReadiness, silent_machine_advice,
-    unwiped_disk_note,
+    MachineDrift, MachineOrder, MachineQuote, Machines, NodeAwaitingReadiness, OrderRequest,
+    silent_machine_advice, unwiped_disk_note,
 };
 use crate::record::artifacts::NodeBinaries;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
@@ -134,14 +132,8 @@ impl MachineOrder for SshOrder<'_> {
 
 impl SshProvider {
     /// Surveys the machines of `nodes`, and selects their binaries.
-    pub(super) async fn plan_order(
-        &self,
-        registry: &Registry,
-        record: &ForestRecord,
-        nodes: &[NodeId],
-        args: &NodeBinaryAndMachineArgs,
-        downloader: NatsServerDownloader<'_>,
-    ) -> Result<SshOrder<'_>, CliError> {
+    pub(super) async fn plan_order(&self, request: OrderRequest<'_>) -> Result<SshOrder<'_>, CliError> {
+        let OrderRequest { registry, record, nodes, args, downloader } = request;
         let exists = record.binaries.is_some() || registry.forest(&record.id).is_some();
         let existing = if exists { Some(record) } else { None };
         let names_node = |item: &String| item.parse::<MachineSpec>().is_ok_and(|spec| spec.node.is_some());

@@ -17,7 +17,6 @@ use super::agent::key_of;
 use super::device::Connection;
 use super::{SimulatedNode, binaries};
 use crate::args::NodeBinaryAndMachineArgs;
-use crate::binaries::server_download::NatsServerDownloader;
 use crate::error::CliError;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
 use crate::machines::services::{LocalProcesses, ShareAccounts};
@@ -25,7 +24,7 @@ use crate::machines::shutdown::ForestShutdown;
 use crate::machines::ssh_keys::{AuthorizedKeysFile, SshKeyStore as _};
 use crate::machines::{
     MachineDrift, MachineOrder, MachineQuote, MachineTeardownOptions, Machines, NodeAwaitingReadiness,
-    NodeMachine, NodeOutcome, NodeRevocation,
+    NodeMachine, NodeOutcome, NodeRevocation, OrderRequest,
 };
 use crate::plan::tests::model::Power;
 use crate::record::ForestRecord;
@@ -94,14 +93,8 @@ impl Machines for SimulatedMachines {
         Ok(())
     }
 
-    async fn order<'a>(
-        &'a self,
-        _: &Registry,
-        record: &ForestRecord,
-        nodes: &[NodeId],
-        _: &NodeBinaryAndMachineArgs,
-        _: NatsServerDownloader<'_>,
-    ) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+    async fn order<'a>(&'a self, request: OrderRequest<'_>) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
+        let OrderRequest { record, nodes, .. } = request;
         let quote = MachineQuote {
             binaries: record.binaries.clone().unwrap_or_else(|| binaries("old", "old")),
             location: "memory".to_owned(),

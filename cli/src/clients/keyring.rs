@@ -149,7 +149,7 @@ impl ClientCredentialStore {
         // Delete the temporary files of interrupted runs, because they may contain seeds.
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(TEMP_FILE_PREFIX) {
-                remove_file_if_exists(&entry.path())?;
+                atomic_file::remove_file_if_exists(&entry.path())?;
             }
         }
         atomic_file::replace(&self.seed_path(name), &format!("{seed}\n"))?;
@@ -238,10 +238,10 @@ impl ClientCredentialStore {
         let is_own_context = has_description(&context, &self.description(name));
 
         for path in [self.mqtt_password_path(name), self.leaf_config_path(name), self.seed_path(name)] {
-            remove_file_if_exists(&path)?;
+            atomic_file::remove_file_if_exists(&path)?;
         }
         if is_own_context {
-            remove_file_if_exists(&context)?;
+            atomic_file::remove_file_if_exists(&context)?;
         }
         Ok(())
     }
@@ -272,13 +272,6 @@ impl ClientCredentialStore {
 fn mqtt_password(seed: &Secret) -> Secret {
     let input = Secret::from(format!("forest mqtt password 1\n{}", seed.expose()));
     Sha256::digest(input.expose()).hex_prefix(MQTT_PASSWORD_BYTES).into()
-}
-
-fn remove_file_if_exists(path: &Path) -> Result<(), CliError> {
-    match fs::remove_file(path) {
-        Err(err) if err.kind() != ErrorKind::NotFound => Err(CliError::local_io("remove", path, &err)),
-        _ => Ok(()),
-    }
 }
 
 fn public_key_of(key: &KeyPair) -> Result<PublicNkey, CliError> {

@@ -50,6 +50,14 @@ pub(crate) fn create_private_dir(path: &Path) -> Result<(), CliError> {
         .map_err(|err| CliError::local_io("create the directory", path, &err))
 }
 
+/// Removes a file. A missing file is not an error.
+pub(crate) fn remove_file_if_exists(path: &Path) -> Result<(), CliError> {
+    match std::fs::remove_file(path) {
+        Err(err) if err.kind() != io::ErrorKind::NotFound => Err(CliError::local_io("remove", path, &err)),
+        _ => Ok(()),
+    }
+}
+
 /// Removes a directory recursively. A missing directory is not an error.
 pub(crate) fn remove_dir_if_exists(path: &Path) -> Result<(), CliError> {
     match std::fs::remove_dir_all(path) {

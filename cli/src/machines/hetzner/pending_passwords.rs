@@ -3,7 +3,6 @@
 //! The API never returns a password, so this is what lets a repeated command reuse the account instead of creating
 //! another one and waiting for it again. The password is saved before its account is created, with mode 0600.
 
-use std::io;
 use std::path::PathBuf;
 
 use forest_basics::id::NodeId;
@@ -55,13 +54,7 @@ impl PendingSubaccountPasswords {
 
     /// Deletes the saved password of a node that has received it.
     pub(super) fn delete(&self, node: &NodeId, delivery: SubaccountDelivery) -> Result<(), CliError> {
-        let path = self.path(node, delivery);
-        match std::fs::remove_file(&path) {
-            Err(err) if err.kind() != io::ErrorKind::NotFound => {
-                Err(CliError::local_io("remove", &path, &err))
-            }
-            _ => Ok(()),
-        }
+        atomic_file::remove_file_if_exists(&self.path(node, delivery))
     }
 
     /// Deletes the saved passwords of all nodes.

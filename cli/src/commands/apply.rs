@@ -120,7 +120,7 @@ pub(super) async fn run(args: &ApplySpecArgs, cx: &CliCommandContext<'_>) -> Com
 
 /// Fails if `spec` asks for another provider than the one that the forest has.
 fn require_same_provider(spec: &ForestSpec, current_name: &str) -> Result<(), CliError> {
-    let (Some(requested), Some(current)) = (spec.provider, MachineProviderKind::from_name(current_name))
+    let (Some(requested), Some(current)) = (spec.provider, current_name.parse::<MachineProviderKind>().ok())
     else {
         return Ok(());
     };

@@ -205,7 +205,7 @@ impl ObservedForest {
 
     /// Returns the kind of engine. After a recovery without a document, only the nodes know it.
     pub(crate) fn engine_kind(&self) -> Option<EngineKind> {
-        let reported = || self.reports().find_map(|report| EngineKind::from_name(&report.engine.kind));
+        let reported = || self.reports().find_map(|report| report.engine.kind.parse().ok());
         self.document.spec.engine.kind.or_else(reported)
     }
 

@@ -270,7 +270,7 @@ impl ForestRecord {
 
     /// Returns the provider, or `None` if morpheus did not plant the forest.
     pub fn provider_kind(&self) -> Option<MachineProviderKind> {
-        MachineProviderKind::from_name(&self.provider)
+        self.provider.parse().ok()
     }
 
     /// Returns the kind of engine, if binaries are signed.

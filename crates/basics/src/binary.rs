@@ -8,6 +8,7 @@ use memchr::memmem;
 use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use strum::EnumString;
 use url::Url;
 
 use crate::serde_as_text;
@@ -26,8 +27,9 @@ pub const COMPRESSED_SUFFIX: &str = ".gz";
 pub const READS_COMPRESSED_MARKER: &str = "neither it nor a compressed copy exists";
 
 /// The program that provides a node's NATS server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, EnumString)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum EngineKind {
     /// nats-server itself, with a configuration that the agent writes.
     NatsServer,
@@ -43,12 +45,6 @@ impl EngineKind {
             Self::NatsServer => "nats-server",
             Self::Nimsforest => "nimsforest",
         }
-    }
-
-    /// Returns the engine kind with this name, if there is one.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        [Self::NatsServer, Self::Nimsforest].into_iter().find(|kind| kind.as_str() == name)
     }
 
     /// Returns the engine's name for messages.
@@ -244,10 +240,10 @@ mod tests {
     #[test]
     fn names_of_the_server_engine_kinds_match_their_serde_form() {
         for name in ["nats-server", "nimsforest"] {
-            let kind = EngineKind::from_name(name).unwrap();
+            let kind: EngineKind = name.parse().unwrap();
             assert_eq!(serde_json::to_value(kind).unwrap(), name);
         }
-        assert_eq!(EngineKind::from_name("nats"), None);
+        assert!("nats".parse::<EngineKind>().is_err());
     }
 
     #[test]

@@ -52,6 +52,7 @@ use forest_basics::id::ForestId;
 use forest_basics::yaml::{ConfigField, ConfigFile, ConfigProblem, raw};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use strum::{EnumString, IntoStaticStr};
 
 use crate::keys::OperatorPublicKey;
 use crate::nats::jetstream_config::JetStreamSection;
@@ -172,8 +173,11 @@ pub struct ForestSpec {
 }
 
 /// The kind of provider that supplies machines for nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, EnumString, IntoStaticStr,
+)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum MachineProviderKind {
     /// Nodes run on Hetzner Cloud servers.
     Hetzner,
@@ -186,18 +190,8 @@ pub enum MachineProviderKind {
 impl MachineProviderKind {
     /// Returns the provider's name in specs, configuration files and forest records.
     #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Hetzner => "hetzner",
-            Self::Local => "local",
-            Self::Ssh => "ssh",
-        }
-    }
-
-    /// Returns the provider with this name, if there is one.
-    #[must_use]
-    pub fn from_name(name: &str) -> Option<Self> {
-        [Self::Hetzner, Self::Local, Self::Ssh].into_iter().find(|kind| kind.as_str() == name)
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 

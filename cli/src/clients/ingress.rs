@@ -50,7 +50,7 @@ impl LocatedForest<'_> {
         &self,
         keyring: &ClientCredentialStore,
     ) -> Result<WrittenContexts, CliError> {
-        let document = self.provider.registry_client().read_signed(&self.record.id)?;
+        let document = self.provider.registry_client().documents().read_signed(&self.record.id)?;
         let clients = document.clients();
         let local_users = keyring.users();
         let users: Vec<&ExternalNatsUser> =

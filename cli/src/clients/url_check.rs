@@ -63,7 +63,7 @@ pub(crate) async fn check_client_urls(
 
     let mut reports = probes.iter().filter_map(NodeProbeResult::report);
     if reports.any(|report| report.ingress.is_some() || report.tls_ports_digest.is_some()) {
-        match registry_client.read_signed(forest) {
+        match registry_client.documents().read_signed(forest) {
             Ok(document) => {
                 urls.extend(ingress_urls(&document, probes));
                 urls.extend(tls_port_urls(&document, probes));

@@ -338,7 +338,7 @@ impl ApplyOperation<'_> {
             return Ok(());
         }
 
-        let own = change.executor.forest.provider.registry_client().own_key()?;
+        let own = change.executor.forest.provider.registry_client().keyring.own_key()?;
         let lists_own_key = own.is_some_and(|own| listed.contains(own.public_key()));
         if !lists_own_key {
             let message = "the list under `operators` lacks this machine's key; nothing was changed";

@@ -131,7 +131,7 @@ impl<'a> Change<'a> {
         options: ExecutionOptions,
     ) -> Result<Self, CliError> {
         let change = Self::open_without_key(provider, id, cx, options).await?;
-        provider.registry_client().require_unsealed(&change.observed.document)?;
+        provider.registry_client().keyring.require_unsealed(&change.observed.document)?;
         Ok(change)
     }
 
@@ -150,7 +150,7 @@ impl<'a> Change<'a> {
 
         let mut registry = share.read(id)?;
         let mut forest = locate(&registry).await?;
-        let located_by = share.read_signed(id).ok();
+        let located_by = share.documents().read_signed(id).ok();
         let mut observed = ObservedForest::read(&forest, &registry).boxed_local().await?;
 
         // The nodes had a newer document than the share, and it may name other members.
@@ -507,7 +507,7 @@ pub(super) async fn move_unavailable_share(
     cx: &CliCommandContext<'_>,
 ) -> Result<(), CliError> {
     let share = opened.provider.registry_client();
-    if !share.is_built_in() || share.outage().is_none() {
+    if !share.storage.is_built_in() || share.storage.outage().is_none() {
         return Ok(());
     }
     let mut change =

@@ -69,7 +69,7 @@ impl ConnectToForestCommandArgs {
     pub(super) async fn run(&self, opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult {
         let provider = &opened.provider;
         let forest = opened.locate().await;
-        if let Some(copy) = provider.registry_client().read_sealed_copy(&forest.record.id)
+        if let Some(copy) = provider.registry_client().own_copies.read_sealed_copy(&forest.record.id)
             && let Some(command) = required_login_command(&copy.content().spec)
         {
             cx.ui.print_warning(&format!(

@@ -146,7 +146,7 @@ async fn acknowledge(opened: &OpenedForest, cx: &CliCommandContext<'_>) -> Resul
         return Ok(());
     }
 
-    match opened.provider.registry_client().read_signed(&opened.record.id) {
+    match opened.provider.registry_client().documents().read_signed(&opened.record.id) {
         Ok(document) if key_copy::acknowledge(&document, cx)? => {
             cx.ui.print_info("acknowledged: you have a copy of your operator key");
         }
@@ -250,9 +250,10 @@ async fn write_bundle(
 ) -> Result<(), CliError> {
     let Examination { forest, probes, .. } = examination;
     // A bundle is meant to be shared, so none is written without the secrets to redact.
-    let document = forest.provider.registry_client().read_unsealed(&forest.record.id).map_err(|err| {
-        err.context("cannot write a support bundle, because the secrets to redact could not be read")
-    })?;
+    let document =
+        forest.provider.registry_client().documents().read_unsealed(&forest.record.id).map_err(|err| {
+            err.context("cannot write a support bundle, because the secrets to redact could not be read")
+        })?;
     let redactor = Redactor::default();
     redactor.add_secrets(&document.secret_values());
 

@@ -69,7 +69,7 @@ impl EngineEnvArgs {
         let id = &opened.record.id;
         if self.only_lists() {
             let document = opened.locate().await.read_document_for_display(cx.ui).await?;
-            provider.registry_client().require_unsealed(&document)?;
+            provider.registry_client().keyring.require_unsealed(&document)?;
             return Ok(list_variables(&document));
         }
 

@@ -57,7 +57,7 @@ impl EventsArgs {
         let provider = &opened.provider;
         let forest = opened.locate().await;
         forest.require_known_signer()?;
-        let document = provider.registry_client().read_unsealed(&forest.record.id);
+        let document = provider.registry_client().documents().read_unsealed(&forest.record.id);
         if let Err(error) = &document {
             ui.print_info(&format!("note: the operators' commands are not listed: {error}"));
         }

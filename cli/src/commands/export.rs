@@ -51,7 +51,7 @@ impl ExportSpecArgs {
         let registry = &opened.registry;
         let forest = opened.locate().await;
         let mut observed = ObservedForest::read(&forest, registry).await?;
-        forest.provider.registry_client().require_unsealed(&observed.document)?;
+        forest.provider.registry_client().keyring.require_unsealed(&observed.document)?;
         if let Some(note) = observed.reading.as_ref().and_then(DocumentReading::staleness_note) {
             ui.print_info(&format!("note: {note}"));
         }

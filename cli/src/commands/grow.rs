@@ -249,7 +249,7 @@ async fn find_competing_change(
         return Ok(Some("another command has just changed the members".to_owned()));
     }
 
-    let document = provider.registry_client().read_signed(id)?;
+    let document = provider.registry_client().documents().read_signed(id)?;
     let Some(operation) = document.unfinished_operations().next() else { return Ok(None) };
     Ok(Some(format!("`{}` is unfinished; run `morpheus doctor {id}`", operation.command)))
 }

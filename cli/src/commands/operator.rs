@@ -277,7 +277,7 @@ impl ForestOperatorCommand {
         match self {
             Self::Recover { from_scratch, .. } => {
                 // The SSH inventory is lost with the document, which must not prevent its replacement.
-                if share.read_signed(id).is_ok() {
+                if share.documents().read_signed(id).is_ok() {
                     forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
                 }
                 recovery = Some(Recovery::gather(&forest, *from_scratch).await?);
@@ -292,7 +292,7 @@ impl ForestOperatorCommand {
 
         let mut summary = match &recovery {
             Some(recovery) => recovery.describe(record),
-            None => self.describe(share.read_signed(id).ok().as_ref(), cx)?,
+            None => self.describe(share.documents().read_signed(id).ok().as_ref(), cx)?,
         };
         Box::pin(self.check_logins(&forest, &mut summary)).await?;
         let report = ChangeReport::propose(id, summary, dry_run, cx.ui);
@@ -309,14 +309,19 @@ impl ForestOperatorCommand {
         match (self, recovery) {
             // A recovery has no record, because no other device could verify it.
             (_, Some(recovery)) => {
-                let document =
-                    share.publish_new_instance(&recovery.into_document(record, &ensure_key(cx).await?)?)?;
+                let document = share
+                    .documents()
+                    .publish_new_instance(&recovery.into_document(record, &ensure_key(cx).await?)?)?;
                 result = forest.pin_operators(&document, &mut cx.ui.progress()).await;
             }
             (Self::Trust { forest: name, key }, _) => Box::pin(trust(&forest, name, key, cx)).await?,
             _ => {
-                let mut executor =
-                    Executor::new(cx, forest, share.read_signed(id)?, ExecutionOptions::default());
+                let mut executor = Executor::new(
+                    cx,
+                    forest,
+                    share.documents().read_signed(id)?,
+                    ExecutionOptions::default(),
+                );
                 let previous = executor.document.clone();
                 self.sign(&mut executor, &report.plan).await?;
                 if let Some(advice) = spec_file_advice(&previous, &executor.document) {
@@ -333,7 +338,7 @@ impl ForestOperatorCommand {
             }
         }
 
-        let document = share.read_signed(id)?;
+        let document = share.documents().read_signed(id)?;
         if self.changes_keys() {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
         }
@@ -367,8 +372,12 @@ impl ForestOperatorCommand {
             return Err(failure.before_signing());
         }
         if let Self::Sign { .. } = self {
-            executor.document =
-                executor.forest.provider.registry_client().sign_again(&executor.document.forest)?;
+            executor.document = executor
+                .forest
+                .provider
+                .registry_client()
+                .documents()
+                .sign_again(&executor.document.forest)?;
         } else {
             let edit = |document: &mut ForestDocument| self.edit_keys(document);
             executor.begin_urgent_task(&Task::PinOperators, summary, DocumentDestination::Share, edit)?;
@@ -423,12 +432,12 @@ async fn trust(
     let share = known.provider.registry_client();
     let reading = known.read_document(SilentAgents::AskMachines).await.ok();
     let mut discovered = None;
-    if spec_file::is_spec_file(name) && share.outage().is_some() {
+    if spec_file::is_spec_file(name) && share.storage.outage().is_some() {
         let found = discover(&load_spec(name.as_ref())?.0, cx).await?;
         discovered = found.filter(|found| found.has_majority).map(|found| found.document.file().clone());
     }
     let confirmed_instance = reading.and_then(|reading| reading.confirmed_instance());
-    share.trust_signed(&known.record.id, key, confirmed_instance, discovered)?;
+    share.documents().trust_signed(&known.record.id, key, confirmed_instance, discovered)?;
     // The connections and failures so far may belong to the machines of an earlier forest.
     let cx = &CliCommandContext { ssh: SshConnections::default(), ..*cx };
     if let Some(trusted) = dispatch::try_open_from_machines(name, cx).await? {

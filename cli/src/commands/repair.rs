@@ -295,7 +295,7 @@ impl Change<'_> {
     /// Makes this change a repair. Returns how much of the unfinished work it has taken on.
     pub(super) async fn repair(&mut self) -> Result<ResumedWork, CliError> {
         // A repair that cannot see an unfinished rescue would start the nodes that it has given up.
-        self.executor.forest.provider.registry_client().require_unsealed(&self.observed.document)?;
+        self.executor.forest.provider.registry_client().keyring.require_unsealed(&self.observed.document)?;
         self.target.resolves_fork = true;
         self.inspect_machines().await?;
         self.read_named_binaries().await?;

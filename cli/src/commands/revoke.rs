@@ -77,7 +77,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
 
     let OpenedForest { provider, record, .. } = &opened;
     let id = &record.id;
-    let document = provider.registry_client().read_unsealed(id)?;
+    let document = provider.registry_client().documents().read_unsealed(id)?;
     require_same_node(&document, &args.node, node)?;
     require_revocable(&document, &record.members, node)?;
 
@@ -134,7 +134,7 @@ async fn open_without_node(
     cx: &CliCommandContext<'_>,
 ) -> Result<(OpenedForest, DocumentReading), CliError> {
     let mut opened = open_from_machines(forest, cx).await?;
-    let cached_document = opened.provider.registry_client().read_sealed_copy(&opened.record.id);
+    let cached_document = opened.provider.registry_client().own_copies.read_sealed_copy(&opened.record.id);
     let reading =
         locate_others(&opened, node).await.read_document(SilentAgents::AskMachinesExcept(node)).await?;
 

@@ -96,7 +96,7 @@ impl TeardownArgs {
             format!("{subject} of {} {fate}", format_node_list(&record.members)),
         );
 
-        let document = provider.registry_client().read_sealed_copy(id);
+        let document = provider.registry_client().own_copies.read_sealed_copy(id);
         if document.as_ref().is_some_and(|document| document.content().spec.hetzner.load_balancer) {
             summary.add(ChangeAction::Remove, "load balancer", "its addresses are lost");
         }
@@ -129,7 +129,7 @@ impl TeardownArgs {
         let options = MachineTeardownOptions { delete_data: self.data, force: self.force };
         let destroy_all = async |registry: &Registry| {
             // A built-in share disappears with its host, and the lock with it.
-            if provider.registry_client().is_built_in() {
+            if provider.registry_client().storage.is_built_in() {
                 cx.lock.release();
             }
             results.add_outcomes(
@@ -186,11 +186,15 @@ impl KeptForRestore {
     /// Decides what stays, and copies those binaries to this machine's cache.
     fn prepare(provider: &Provider, record: &ForestRecord, cx: &CliCommandContext<'_>) -> Self {
         let id = &record.id;
-        let backups = provider.registry_client().backups(id);
+        let backups = provider.registry_client().storage.backups(id);
         let has_backups = backups.ids().is_ok_and(|ids| !ids.is_empty());
         // The bucket is not asked, because a teardown must not wait for it.
-        let bucket =
-            provider.registry_client().read_signed(id).ok().and_then(|document| document.spec.backup?.to);
+        let bucket = provider
+            .registry_client()
+            .documents()
+            .read_signed(id)
+            .ok()
+            .and_then(|document| document.spec.backup?.to);
 
         // Without a home directory, this machine has no client keys.
         let keyring = ClientCredentialStore::for_forest(id, cx.env).ok();

@@ -31,7 +31,7 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
     let http = forest.provider.http();
     let targets = &forest.nodes.targets;
     let mut losses = reported_losses(&http.probe_for_display(targets).await);
-    let document = forest.provider.registry_client().read_signed(id);
+    let document = forest.provider.registry_client().documents().read_signed(id);
     let disks = document.map(|document| unwiped_disks(&document)).unwrap_or_default();
     if !disks.is_empty() {
         losses.push(ReportedLoss { loss: AcknowledgedLoss::UnwipedDisk, description: disks.join(", ") });

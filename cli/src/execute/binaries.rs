@@ -75,7 +75,7 @@ async fn inspect_complete_set(
     let architecture = requirements.map(|requirements| requirements.architecture);
     let platform = target_platform(provider, record, architecture, may_run_servers)?;
 
-    let kind = provider.registry_client().read_signed(&record.id)?.spec.engine.kind;
+    let kind = provider.registry_client().documents().read_signed(&record.id)?.spec.engine.kind;
     let args = NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
     let config = EngineBinarySelectionConfig {
         kind: kind.or(Some(EngineKind::NatsServer)),

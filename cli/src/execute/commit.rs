@@ -137,7 +137,7 @@ impl LocatedForest<'_> {
     }
 
     fn delivery_delay(&self) -> Duration {
-        if self.provider.registry_client().is_built_in() {
+        if self.provider.registry_client().storage.is_built_in() {
             // The command has already logged in to the members, in order to find the share.
             Duration::ZERO
         } else if self.provider.is_local() {
@@ -184,8 +184,8 @@ impl LocatedForest<'_> {
         reading.require_majority(&[])?;
         reading.require_no_fork()?;
         self.commit(&reading.current, None, &[]).await.map_err(CommitFailure::before_signing)?;
-        share.acknowledge(&self.record.id, loss)?;
-        Ok(self.commit(&share.read_last_verified(&self.record.id)?, None, &[]).await?)
+        share.documents().acknowledge(&self.record.id, loss)?;
+        Ok(self.commit(&share.documents().read_last_verified(&self.record.id)?, None, &[]).await?)
     }
 }
 
@@ -222,7 +222,7 @@ impl Executor<'_> {
 
     /// Commits the newest document that this machine has read or signed.
     pub(crate) async fn commit_own_copy(&mut self) -> Result<(), CliError> {
-        Ok(self.commit(self.share().read_last_verified(&self.document.forest)?).await?)
+        Ok(self.commit(self.share().documents().read_last_verified(&self.document.forest)?).await?)
     }
 
     /// Reads the document from a majority, resolves any fork, and publishes the result, which has yet to be committed.
@@ -235,10 +235,10 @@ impl Executor<'_> {
         reading.require_majority(&self.excused)?;
         self.resolve_fork(&reading)?;
         // The host of a built-in share may be gone or revoked. Otherwise it publishes what is delivered to it.
-        if !share.is_built_in() {
-            share.update_signed(&self.document.forest, |_| Ok(()))?;
+        if !share.storage.is_built_in() {
+            share.documents().update_signed(&self.document.forest, |_| Ok(()))?;
         }
-        share.read_last_verified(&self.document.forest)
+        share.documents().read_last_verified(&self.document.forest)
     }
 
     /// If `reading` has a fork, signs a document that every member accepts, and makes it this machine's copy. Its record
@@ -247,8 +247,8 @@ impl Executor<'_> {
         let Some(fork) = reading.fork() else { return Ok(()) };
 
         let share = self.share();
-        let mut merged = share.unseal(reading.current.clone()).content().clone();
-        share.require_unsealed(&merged)?;
+        let mut merged = share.keyring.unseal(reading.current.clone()).content().clone();
+        share.keyring.require_unsealed(&merged)?;
         merged.counter = reading.highest_counter;
 
         let mut lockouts = Vec::new();
@@ -266,8 +266,8 @@ impl Executor<'_> {
         let mut summary = PlanSummary::default();
         summary.add(ChangeAction::Change, "the signed document", fork);
         journal::begin(&mut merged, self.new_record(&summary)?, &lockouts);
-        let signed = share.sign_unpublished(&merged)?;
-        share.save_own_copy(&signed)?;
+        let signed = share.documents().sign_unpublished(&merged)?;
+        share.own_copies.save_own_copy(&signed)?;
         self.document = signed.content().clone();
         self.has_record = false;
         Ok(())

@@ -132,7 +132,7 @@ pub(super) async fn check_restore(
     let has_bucket = executor.document.spec.backup.as_ref().is_some_and(|backup| backup.to.is_some());
     if restore.takes_safety_backup
         && !executor.inputs.replaced_streams.is_empty()
-        && executor.share().is_built_in()
+        && executor.share().storage.is_built_in()
         && !has_bucket
     {
         let message = "the streams cannot be backed up first, because the forest has no bucket; nothing was \
@@ -460,7 +460,7 @@ fn is_kept(stream: &str, executor: &Executor<'_>, restore: &BackupRestore, backu
 /// Returns where the node reads the files of `backup`. This machine sends them unless the node can read them itself.
 async fn snapshot_location(executor: &Executor<'_>, backup: &OpenedBackup) -> SnapshotLocation {
     let owner = backup.repository.forest().clone();
-    if executor.share().backups(&owner).display_path("") == backup.repository.display_path("") {
+    if executor.share().storage.backups(&owner).display_path("") == backup.repository.display_path("") {
         return SnapshotLocation::Share(owner);
     }
     let own = executor.document.backup_bucket().ok().flatten();

@@ -85,7 +85,7 @@ pub(super) async fn sign_move(
     // A proposal that cannot succeed would only take the share from those who store it.
     reading.require_majority(&executor.excused)?;
 
-    let current = share.unseal(reading.current.clone());
+    let current = share.keyring.unseal(reading.current.clone());
     if current.content().operations != executor.document.operations
         || current.content().share != executor.document.share
         || !executor.has_record && current.content().version() != executor.document.version()
@@ -107,9 +107,9 @@ pub(super) async fn sign_move(
 
     let confirmation =
         commit_location(executor, ShareLocation { is_proposed: false, ..location }, &copies).await?;
-    share.save_own_copy(&confirmation)?;
+    share.own_copies.save_own_copy(&confirmation)?;
     if to.is_none() {
-        share.replace_local_files(id, &confirmation, copies)?;
+        share.documents().replace_local_files(id, &confirmation, copies)?;
     }
 
     // The old share does not announce the move, so the members outside the majority get the document too.
@@ -129,7 +129,7 @@ async fn commit_location(
 ) -> Result<TrustedDocument, CliError> {
     let mut next = executor.document.clone();
     next.share = Some(location.clone());
-    let signed = executor.share().sign_unpublished(&next)?;
+    let signed = executor.share().documents().sign_unpublished(&next)?;
     let unfinished = |cause: CliError| {
         let message = format!("the move of the share is unfinished: {}", cause.message);
         CliError::with_remedy(Reason::ShareMoving, message)

@@ -51,8 +51,10 @@ impl Executor<'_> {
         self.has_record = target != self.document || plan.operations.iter().any(Operation::is_recorded);
         if self.has_record {
             // The confirmation may have taken minutes, and an earlier command may have left its document uncommitted.
-            self.share().update_signed(id, |_| Ok(()))?;
-            self.commit(self.share().read_last_verified(id)?).await.map_err(CommitFailure::before_signing)?;
+            self.share().documents().update_signed(id, |_| Ok(()))?;
+            self.commit(self.share().documents().read_last_verified(id)?)
+                .await
+                .map_err(CommitFailure::before_signing)?;
             self.introduce_accounts(plan).await?;
             target.counter = self.document.counter;
             self.create_user_keys(&mut target)?;
@@ -115,7 +117,7 @@ impl Executor<'_> {
         let mut next = self.document.clone();
         next.retired_accounts.extend(added);
         self.document = self.replace_document(&next)?;
-        self.commit(self.share().read_last_verified(&next.forest)?)
+        self.commit(self.share().documents().read_last_verified(&next.forest)?)
             .await
             .map_err(CommitFailure::before_signing)?;
         await_accounts(self).await?;
@@ -132,7 +134,7 @@ impl Executor<'_> {
     /// Signs `next`, unless another command has signed a document since this one read or signed its own.
     fn replace_document(&self, next: &ForestDocument) -> Result<ForestDocument, CliError> {
         let id = &next.forest;
-        self.share().update_signed(id, |document| {
+        self.share().documents().update_signed(id, |document| {
             if document.version() != self.document.version() {
                 let message = format!(
                     "another command changed forest {id} while this one was planning; nothing was changed"
@@ -169,8 +171,12 @@ impl Executor<'_> {
         };
 
         self.document = match destination {
-            DocumentDestination::Share => self.share().update_signed(&self.document.forest, change)?,
-            DocumentDestination::OwnCopy => self.share().update_own_copy(&self.document.forest, change)?,
+            DocumentDestination::Share => {
+                self.share().documents().update_signed(&self.document.forest, change)?
+            }
+            DocumentDestination::OwnCopy => {
+                self.share().documents().update_own_copy(&self.document.forest, change)?
+            }
         };
         self.has_record = true;
 
@@ -200,7 +206,7 @@ impl Executor<'_> {
         // A provider may have signed the keys or the machines of nodes since the last commit.
         self.commit_own_copy().await?;
 
-        let signed = self.share().update_signed(&self.document.forest, |document| {
+        let signed = self.share().documents().update_signed(&self.document.forest, |document| {
             // A command that has taken the lock over has appended its own record, which this one must not edit.
             if document.operations != self.document.operations {
                 let message = "stopped, because another command has taken the forest over";
@@ -291,6 +297,7 @@ impl Executor<'_> {
         self.forest.provider.prepare_share(id)?;
         self.document = self
             .share()
+            .documents()
             .ensure_signed(id, Some(&self.document.instance), |_| registry.entries(id).is_empty())?;
         self.is_new = false;
         Ok(())
@@ -323,7 +330,7 @@ impl Executor<'_> {
             command: self.cx.lock.command().to_owned(),
             summary: summary.headline(),
             user: self.cx.lock.user_and_host(),
-            operator: self.share().require_key(&self.document.forest)?.public_key().to_string(),
+            operator: self.share().keyring.require_key(&self.document.forest)?.public_key().to_string(),
             instance: self.document.instance.clone(),
             started_at: now,
             updated_at: now,

@@ -83,7 +83,7 @@ pub(super) async fn start_nodes(
     for (node, outcome) in &outcomes {
         executor.report_node(node, outcome.status);
     }
-    if executor.share().is_built_in() {
+    if executor.share().storage.is_built_in() {
         // The stores need this cluster record again if all machines are reinstalled.
         executor.share().copies(&record.id);
     }

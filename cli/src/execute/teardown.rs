@@ -24,7 +24,7 @@ pub async fn teardown(
     delete_unused_artifacts: impl Fn(&Registry, &[String]),
 ) -> Result<(), CliError> {
     let forest = &record.id;
-    let signed = share.update_signed(forest, |document| {
+    let signed = share.documents().update_signed(forest, |document| {
         document.membership.status = ForestLifecycleStatus::Removing;
         deployment::require_same_forest(document, record)
     });

@@ -33,7 +33,7 @@ pub(crate) fn find_backup_share(
 
     let mut local_share = None;
     if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
-        let repository = local.registry_client.backups(forest);
+        let repository = local.registry_client.storage.backups(forest);
         let is_match = match id {
             Some(id) => repository.ids()?.contains(id),
             None => local
@@ -56,8 +56,8 @@ pub(crate) fn find_backup_share(
     };
 
     if let Some(local) = local_share
-        && !local.backups(forest).ids()?.is_empty()
-        && client.backups(forest).ids()?.is_empty()
+        && !local.storage.backups(forest).ids()?.is_empty()
+        && client.storage.backups(forest).ids()?.is_empty()
         && client.read_or_empty()?.forest(forest).is_none()
     {
         return Ok(local);

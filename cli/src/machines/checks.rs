@@ -136,12 +136,15 @@ impl<'a> SetupCheckCollector<'a> {
 
     /// Runs the steps of a registry update without changing the registry. The share's directory must exist.
     pub(super) fn check_write_access(&mut self, share: &RegistryClient) {
-        share.forget_tested_server();
-        let result = run_trial_update(share.backend()).map(|()| match share.supports_if_match() {
-            Some(true) => "the share is writable, and the server detects concurrent changes (If-Match)",
-            Some(false) => "the share is writable; only the lease prevents concurrent updates (no If-Match)",
-            None => "the share is writable",
-        });
+        share.storage.forget_tested_server();
+        let result =
+            run_trial_update(share.storage.backend()).map(|()| match share.storage.supports_if_match() {
+                Some(true) => "the share is writable, and the server detects concurrent changes (If-Match)",
+                Some(false) => {
+                    "the share is writable; only the lease prevents concurrent updates (no If-Match)"
+                }
+                None => "the share is writable",
+            });
         match result {
             // Not a failure: another writer holds the lease, or left a stale one that is taken over within a minute.
             Err(err) if err.reason == Reason::RegistryLeaseHeld => {

@@ -136,8 +136,10 @@ impl<'a> LocatedForest<'a> {
     pub(crate) fn require_known_signer(&self) -> Result<(), CliError> {
         let share = self.provider.registry_client();
         let id = &self.record.id;
-        if share.read_sealed_copy(id).is_none() && share.offered_by_unknown_signer(id).is_some() {
-            return share.check_offered_document(id);
+        if share.own_copies.read_sealed_copy(id).is_none()
+            && share.documents().offered_by_unknown_signer(id).is_some()
+        {
+            return share.documents().check_offered_document(id);
         }
         Ok(())
     }

@@ -82,7 +82,7 @@ pub(crate) async fn open_forest(
         let mut registry = cx.read_and_lock(&mut registry_client, id.as_ref()).await?;
         // This follows the first read, so that a command waits only once for an external share that is down.
         if let Some(id) = &id
-            && !registry_client.is_built_in()
+            && !registry_client.storage.is_built_in()
             && follow_new_operators(&registry_client, id, cx).await?
         {
             registry = registry_client.read(id)?;
@@ -108,7 +108,7 @@ pub(crate) async fn open_forest(
             return Ok((OpenedForest { provider, registry, record }, None));
         }
 
-        if id.is_some_and(|id| registry_client.read_signed(&id).is_ok()) {
+        if id.is_some_and(|id| registry_client.documents().read_signed(&id).is_ok()) {
             let message = format!(
                 "forest {name} has a signed document, but is not in the registry; if it has running nodes, \
                  a client of the share has deleted their entries, and they restore them within a minute"
@@ -194,7 +194,7 @@ pub(crate) async fn try_open_from_machines(
     cx.lock_at_start(&registry_client, &id).await?;
     let registry = read(&registry_client);
 
-    if let Ok(document) = registry_client.read_signed(&id)
+    if let Ok(document) = registry_client.documents().read_signed(&id)
         && let nodes = ssh::nodes_in_inventory(&document)?
         && !nodes.is_empty()
     {
@@ -275,7 +275,7 @@ pub(super) async fn open_share_of(
 ) -> Result<Option<RegistryClient>, CliError> {
     let Some(id) = id else { return open_configured_registry(cx) };
     let share = share_of(id, cx)?;
-    if let Some(share) = share.clone().filter(RegistryClient::is_built_in) {
+    if let Some(share) = share.clone().filter(|share| share.storage.is_built_in()) {
         let provider = SshProvider::open(share.clone(), cx)?;
         provider.connect_early(id, share::own_copies(id, cx)).boxed_local().await;
         // A new operator may have moved the share, so this precedes the lock.

@@ -137,9 +137,9 @@ impl Provider {
                 share.delete_secrets(forest)
             }
             Some(MachineProviderKind::Hetzner) => {
-                share.create_directories(&[hetzner::artifacts::SHARE_BIN_DIR])
+                share.storage.create_directories(&[hetzner::artifacts::SHARE_BIN_DIR])
             }
-            _ => share.create_directories(&[]),
+            _ => share.storage.create_directories(&[]),
         }
     }
 
@@ -312,7 +312,7 @@ pub(crate) trait MachineOrder {
     fn set_ssh_keys(&mut self, _: Vec<AuthorizedKey>) {}
 
     /// Creates whatever is missing of the machines of some or all of the order's nodes, and starts their agents.
-    /// Their keys are [admitted](RegistryClient::admit) first. `record` is the signed target.
+    /// Their keys are [admitted](crate::share::registry_client::SignedDocuments::admit) first. `record` is the signed target.
     async fn create(
         &self,
         record: &ForestRecord,

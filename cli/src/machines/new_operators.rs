@@ -37,10 +37,10 @@ pub(crate) async fn follow_new_operators(
     id: &ForestId,
     cx: &CliCommandContext<'_>,
 ) -> Result<bool, CliError> {
-    if share.read_sealed_copy(id).is_none() {
+    if share.own_copies.read_sealed_copy(id).is_none() {
         return Ok(false);
     }
-    let offered = share.offered_by_unknown_signer(id);
+    let offered = share.documents().offered_by_unknown_signer(id);
     let has_member_offered = cx.ssh.found_unknown_signer.swap(false, Ordering::Relaxed);
     if offered.is_none() && !has_member_offered {
         return Ok(false);
@@ -50,13 +50,13 @@ pub(crate) async fn follow_new_operators(
     let Ok(Some(record)) = ForestRecord::read_signed(share, id) else { return Ok(false) };
     let Some(provider) = open_provider(&record, share, cx) else { return Ok(false) };
     let registry = share.read(id).unwrap_or_else(|_| Registry::empty());
-    let known = share.read_last_verified(id)?;
+    let known = share.documents().read_last_verified(id)?;
     let forest = LocatedForest::locate(&provider, &registry, record).await;
     for document in ask_members(forest, known.content(), offered, cx.ssh.avoided.get()).boxed_local().await {
-        share.save_successor(&document)?;
+        share.own_copies.save_successor(&document)?;
     }
 
-    let current = share.read_last_verified(id)?;
+    let current = share.documents().read_last_verified(id)?;
     report_new_operators(known.content(), current.content());
     Ok(current.file() != known.file())
 }

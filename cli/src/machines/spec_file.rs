@@ -47,7 +47,8 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
     }
 
     cx.ssh.prefer_accounts_of(&spec.machines, cx.env)?;
-    let is_available = open_share_of(Some(id), cx).await?.is_none_or(|share| share.outage().is_none());
+    let is_available =
+        open_share_of(Some(id), cx).await?.is_none_or(|share| share.storage.outage().is_none());
     if is_available && matches!(find_forest(id, cx), Ok(Some(_))) {
         return Ok(());
     }
@@ -71,7 +72,7 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
             && known.instance != document.content().instance
             && machines.iter().filter(|machine| spec.machines.contains(machine)).count() * 2 > machines.len()
     };
-    match share.read_sealed_copy(id).filter(|known| !is_superseded(known.content())) {
+    match share.own_copies.read_sealed_copy(id).filter(|known| !is_superseded(known.content())) {
         // The other forest's files must not be kept, because its addresses would be taken for those of the known nodes.
         Some(known) if known.content().instance != document.content().instance => {
             let message = format!(
@@ -85,11 +86,11 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
             };
         }
         Some(_) => {
-            if share.import_signed(id, document.file())? != DocumentImport::Accepted {
-                share.accept_signers(id, document.file(), &spec.operator_keys())?;
+            if share.documents().import_signed(id, document.file())? != DocumentImport::Accepted {
+                share.documents().accept_signers(id, document.file(), &spec.operator_keys())?;
             }
         }
-        None => share.save_own_copy(&document)?,
+        None => share.own_copies.save_own_copy(&document)?,
     }
 
     share.import_copies(id, copies);
@@ -99,7 +100,7 @@ pub(crate) async fn find_on_machines(spec: &ForestSpec, cx: &CliCommandContext<'
 /// Makes this machine accept the document of the existing forest of `spec` if one of the spec's operators has signed it.
 ///
 /// # Errors
-/// Fails like [`RegistryClient::accept_signers`], or if the configuration is invalid.
+/// Fails like [`SignedDocuments::accept_signers`](crate::share::registry_client::SignedDocuments::accept_signers), or if the configuration is invalid.
 pub(crate) fn accept_signers(spec: &ForestSpec, cx: &CliCommandContext<'_>) -> Result<(), CliError> {
     let id = &spec.name;
     if spec.operators.is_empty() {
@@ -111,9 +112,9 @@ pub(crate) fn accept_signers(spec: &ForestSpec, cx: &CliCommandContext<'_>) -> R
         _ => share_of(id, cx)?,
     };
     if let Some(share) = share
-        && let Some(file) = share.offered_by_unknown_signer(id)
+        && let Some(file) = share.documents().offered_by_unknown_signer(id)
     {
-        share.accept_signers(id, &file, &spec.operator_keys())?;
+        share.documents().accept_signers(id, &file, &spec.operator_keys())?;
     }
     Ok(())
 }
@@ -131,9 +132,9 @@ pub(crate) fn read_own_copy(
     let Some(id) = id else { return Ok(None) };
 
     if built_in_forests(cx.env).contains(&id) {
-        return Ok(share::own_copies(&id, cx).read_sealed_copy(&id));
+        return Ok(share::own_copies(&id, cx).own_copies.read_sealed_copy(&id));
     }
     // A local forest works even if the configured share lacks its password.
     let Ok(Some(share)) = open_configured_registry(cx) else { return Ok(None) };
-    Ok(share.read_sealed_copy(&id))
+    Ok(share.own_copies.read_sealed_copy(&id))
 }

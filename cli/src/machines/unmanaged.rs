@@ -27,7 +27,7 @@ pub(super) fn open(
     env: &EnvironmentVariables,
 ) -> Result<OpenedForest, CliError> {
     if access == ForestAccess::Manage {
-        return Err(match registry_client.read_signed(&record.id) {
+        return Err(match registry_client.documents().read_signed(&record.id) {
             // This may be another operator's forest, whose record a client of the share has deleted.
             Err(error) if error.reason != Reason::DocumentMissing => error,
             _ => unmanaged_forest_error(&record.id),

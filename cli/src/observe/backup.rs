@@ -332,7 +332,9 @@ pub(crate) fn backups_of_created_streams(
     }
     let target = BackupLocation::target(share, &document.forest);
     target
-        .and_then(|target| Ok(target.repository.newest_holding(streams, &share.backup_trust(document)?)))
+        .and_then(|target| {
+            Ok(target.repository.newest_holding(streams, &share.own_copies.backup_trust(document)?))
+        })
         .unwrap_or_default()
 }
 
@@ -356,7 +358,7 @@ pub(crate) fn load_trust(
 ) -> Result<BackupTrust, CliError> {
     let forest = repository.forest();
     // A backup in a directory must stay usable without a share.
-    let current = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest));
+    let current = find_backup_share(forest, None, cx).and_then(|share| share.documents().read_signed(forest));
     let mut trust = current.as_ref().map(BackupTrust::of).unwrap_or_default();
     trust.operators.extend(operator_key::load(cx.config_path, cx.env)?.map(|key| key.public_key().clone()));
     // The operators of one forest have no say in the backups of another.
@@ -371,8 +373,9 @@ pub(crate) fn load_trust(
 pub(crate) fn find_backup_problems(share: &RegistryClient, forest: &ForestId) -> Option<Vec<Problem>> {
     let repository = BackupLocation::target(share, forest).ok()?.repository;
     let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
-    let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
-    let trust = share.backup_trust(&document).ok()?;
+    let document =
+        share.documents().read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
+    let trust = share.own_copies.backup_trust(&document).ok()?;
 
     let mut problems = Vec::from_iter(find_damage(&repository, &ids, &trust));
     problems.extend(find_second_writer(&repository, &ids, &document, &trust));

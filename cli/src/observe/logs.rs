@@ -28,7 +28,7 @@ pub(crate) async fn stream_redacted_logs(
     let redactor = Redactor::default();
     let mut has_warned = false;
     let mut read_secrets = || {
-        match forest.provider.registry_client().read_unsealed(&forest.record.id) {
+        match forest.provider.registry_client().documents().read_unsealed(&forest.record.id) {
             Ok(document) => redactor.add_secrets(&document.secret_values()),
             Err(_) if has_warned => {}
             Err(err) => {

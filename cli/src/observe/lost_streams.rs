@@ -67,7 +67,7 @@ impl LostStreamBackups {
         lost_at: Timestamp,
     ) -> Result<Self, CliError> {
         let repository = BackupLocation::target(share, &document.forest)?.repository;
-        let trust = share.backup_trust(document)?;
+        let trust = share.own_copies.backup_trust(document)?;
 
         let mut found = BTreeMap::new();
         for id in repository.ids()?.iter().take(MAX_SEARCHED_BACKUPS) {

@@ -68,12 +68,13 @@ impl<'a> AuditedForest<'a> {
             let env = provider.env.clone();
             // Only a WebDAV server, which has a recent registry, is slow enough to be worth a thread.
             share
-                .recent_registry()
+                .recent
+                .registry()
                 .map(|file| spawn_blocking(move || ShareFiles::read(&share, file, &id, &env)))
         };
         let mut forest = opened.locate().await;
         let mut probes = provider.http().probe_for_display(&forest.nodes.targets).await;
-        let own_copy = || share.read_sealed_copy(id).map(|copy| copy.summary());
+        let own_copy = || share.own_copies.read_sealed_copy(id).map(|copy| copy.summary());
         let located_by = own_copy();
         let mut reading = read_document(&forest, &probes).await;
 
@@ -168,7 +169,9 @@ impl ShareAudit {
         }
 
         let is_unconfirmed = reading.is_contradicted() || may_be_replayed(reading, forest, probes);
-        if is_unconfirmed && (reading.may_be_behind() || share.offered_by_unknown_signer(id).is_some()) {
+        if is_unconfirmed
+            && (reading.may_be_behind() || share.documents().offered_by_unknown_signer(id).is_some())
+        {
             let message =
                 "the nodes seem to follow a newer signed document, which this machine cannot fetch or verify";
             let next = format!(
@@ -190,9 +193,9 @@ impl ShareAudit {
             audit.is_view_doubtful = true;
         } else if let Err(error) = reading.require_no_fork() {
             audit.add_error(id, &error);
-        } else if let Some(outage) = share.outage() {
+        } else if let Some(outage) = share.storage.outage() {
             audit.add_error(id, &outage);
-        } else if let Err(error) = share.check_offered_document(id) {
+        } else if let Err(error) = share.documents().check_offered_document(id) {
             audit.add_error(id, &error);
         }
 
@@ -331,8 +334,8 @@ pub(crate) fn is_command_running(
     }
 
     // The command may have finished and released its lock since the document was read.
-    share.forget_recent_reads();
-    share.read_signed(forest).is_ok_and(|newest| newest.version() != document.version())
+    share.recent.forget();
+    share.documents().read_signed(forest).is_ok_and(|newest| newest.version() != document.version())
 }
 
 fn describe_locks(share: &RegistryClient, forest: &ForestId, env: &EnvironmentVariables) -> Vec<String> {
@@ -341,7 +344,7 @@ fn describe_locks(share: &RegistryClient, forest: &ForestId, env: &EnvironmentVa
         ("the operation lock", describe_lock_holder(share, forest, state_dir.as_deref())),
         (
             "the registry lease",
-            overdue_lease_holder(share.backend(), &SystemClock)
+            overdue_lease_holder(share.storage.backend(), &SystemClock)
                 .map(|holder| format!("{:.120}", holder.to_string())),
         ),
     ];

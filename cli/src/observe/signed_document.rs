@@ -85,15 +85,15 @@ impl LocatedForest<'_> {
 
         // If a node has another document, the share is read after it, so that a concurrent change does not make the node
         // seem to be ahead.
-        let copy = share.read_sealed_copy(&self.record.id).map(|copy| copy.summary());
+        let copy = share.own_copies.read_sealed_copy(&self.record.id).map(|copy| copy.summary());
         if stored.is_empty() || stored.values().any(|held| Some(held) != copy.as_ref()) {
-            share.forget_recent_reads();
+            share.recent.forget();
         }
         let own = self.read_any_document().await?;
         let mut fetched = Vec::new();
         let mut unverified_files = Vec::new();
         if stored.values().any(|held| held.counter > own.content().counter) {
-            unverified_files.extend(share.offered_by_unknown_signer(&self.record.id));
+            unverified_files.extend(share.documents().offered_by_unknown_signer(&self.record.id));
         }
 
         let mut asked: BTreeSet<NodeId> =
@@ -124,9 +124,9 @@ impl LocatedForest<'_> {
             }
             wanted.retain(|node| !asked.contains(*node));
             if wanted.is_empty() {
-                share.replace_own_copy(&own, &reading.current)?;
+                share.own_copies.replace_own_copy(&own, &reading.current)?;
                 if reading.is_contradicted() {
-                    reading.access_failure = access_failure.or_else(|| share.outage());
+                    reading.access_failure = access_failure.or_else(|| share.storage.outage());
                 }
                 return Ok(reading);
             }
@@ -146,7 +146,7 @@ impl LocatedForest<'_> {
 
                 let Some(Ok(claimed)) = file.map(TrustedDocument::from_own_copy) else { continue };
                 stored.insert(node.clone(), claimed.summary());
-                fetched.extend(share.verify_rival(known, claimed.file()));
+                fetched.extend(share.documents().verify_rival(known, claimed.file()));
                 unverified_files.push(claimed.file().clone());
             }
         }
@@ -160,28 +160,28 @@ impl LocatedForest<'_> {
         if let Some(note) = self.read_document(SilentAgents::Skip).await?.staleness_note() {
             ui.print_warning(&note);
         }
-        self.provider.registry_client().read_signed(&self.record.id)
+        self.provider.registry_client().documents().read_signed(&self.record.id)
     }
 
     /// Returns a verified document from which a reading can start: the share's, this machine's or else a node's.
     async fn read_any_document(&self) -> Result<TrustedDocument, CliError> {
         let id = &self.record.id;
         let share = self.provider.registry_client();
-        if let Ok(own) = share.read_trusted(id) {
+        if let Ok(own) = share.documents().read_trusted(id) {
             return Ok(own);
         }
         let nodes = self.record.members.iter().chain(self.unknown_machines());
         let files = join_all(nodes.map(|node| self.export_document(node))).await;
         for file in files.iter().flatten() {
-            _ = share.import_signed(id, file)?;
+            _ = share.documents().import_signed(id, file)?;
         }
-        share.read_trusted(id)
+        share.documents().read_trusted(id)
     }
 
     /// Sends the newest verified document to the machines of `nodes`, concurrently and without waiting for the share.
     /// Returns an error for each node that has not stored that version or a later one.
     pub(crate) async fn deliver_document(&self, nodes: &[NodeId]) -> Vec<CliError> {
-        let newest = self.provider.registry_client().read_last_verified(&self.record.id);
+        let newest = self.provider.registry_client().documents().read_last_verified(&self.record.id);
         let deliver = async |node: &NodeId| {
             let newest = newest.as_ref().map_err(Clone::clone)?;
             let request = rpc::DeliverDocument(newest.file().clone());
@@ -215,11 +215,11 @@ impl LocatedForest<'_> {
         let mut of_nodes = Vec::new();
         for file in files.into_iter().flatten() {
             // A rejected document still counts in the comparison below.
-            _ = registry_client.import_signed(id, &file)?;
+            _ = registry_client.documents().import_signed(id, &file)?;
             of_nodes.extend(exported_content(file));
         }
 
-        let sealed = exported_content(registry_client.read_trusted(id)?.file().clone());
+        let sealed = exported_content(registry_client.documents().read_trusted(id)?.file().clone());
         if sealed.is_some_and(|own| most_have_content(&own, of_nodes)) {
             return Ok(());
         }

@@ -105,7 +105,7 @@ impl ObservedForest {
     ) -> Result<Self, CliError> {
         let id = &forest.record.id;
         let share = forest.provider.registry_client();
-        let document = share.unseal(share.read_last_verified(id)?).content().clone();
+        let document = share.keyring.unseal(share.documents().read_last_verified(id)?).content().clone();
         let entries = registry.entries(id);
         let mut departing = removed_nodes(registry, id);
 
@@ -140,7 +140,7 @@ impl ObservedForest {
             nodes,
             outgoing_voters,
             uses_global_account: cluster.is_some_and(|cluster| !cluster.has_named_accounts),
-            share_outage: share.outage(),
+            share_outage: share.storage.outage(),
             ..Self::new(document)
         })
     }

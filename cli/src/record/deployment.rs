@@ -108,7 +108,7 @@ pub(crate) fn read<T: DeploymentSection>(
     registry_client: &RegistryClient,
     record: &ForestRecord,
 ) -> Result<T, CliError> {
-    let document = registry_client.read_signed(&record.id);
+    let document = registry_client.documents().read_signed(&record.id);
     match document.and_then(|document| require_same_forest(&document, record).map(|()| document)) {
         // A plant records the forest before it signs the document, and a teardown deletes the document first.
         Err(error)
@@ -125,7 +125,7 @@ pub(crate) fn read<T: DeploymentSection>(
 /// run repeatedly.
 ///
 /// # Errors
-/// Fails like [`read`] and [`RegistryClient::update_signed`].
+/// Fails like [`read`] and [`SignedDocuments::update_signed`](crate::share::registry_client::SignedDocuments::update_signed).
 pub(crate) fn update(
     registry_client: &RegistryClient,
     record: &ForestRecord,
@@ -135,7 +135,7 @@ pub(crate) fn update(
         require_same_forest(document, record)?;
         change(document)
     };
-    registry_client.update_signed(&record.id, change_document).map(drop)
+    registry_client.documents().update_signed(&record.id, change_document).map(drop)
 }
 
 /// Replaces a section of `document` with `value`.

@@ -120,7 +120,7 @@ impl ForestRecord {
         }
 
         let copy = Self::from_registry(registry, forest);
-        let Ok(document) = share.read_signed(forest) else {
+        let Ok(document) = share.documents().read_signed(forest) else {
             return Ok(Some(copy.unwrap_or_else(|| Self::unmanaged(forest, Vec::new()))));
         };
         let Some(signed) = Self::planted(&document, registry)? else {
@@ -133,14 +133,15 @@ impl ForestRecord {
 
         // Another machine may have planted a new forest of this name, whose document this machine cannot verify.
         let is_other_forest = |copy: &Self| {
-            copy.provisioning_id != signed.provisioning_id && share.check_offered_document(forest).is_err()
+            copy.provisioning_id != signed.provisioning_id
+                && share.documents().check_offered_document(forest).is_err()
         };
         Ok(Some(copy.filter(is_other_forest).unwrap_or(signed)))
     }
 
     /// Returns the verified document of this forest. It fails if the record is only the registry's copy.
     pub(crate) fn document(&self, share: &RegistryClient) -> Result<ForestDocument, CliError> {
-        let document = share.read_signed(&self.id)?;
+        let document = share.documents().read_signed(&self.id)?;
         deployment::require_same_forest(&document, self)?;
         Ok(document)
     }
@@ -150,7 +151,10 @@ impl ForestRecord {
     /// # Errors
     /// Fails like [`Self::read`].
     pub fn read_signed(share: &RegistryClient, forest: &ForestId) -> Result<Option<Self>, CliError> {
-        share.read_signed(forest).map_or(Ok(None), |document| Self::planted(&document, &Registry::empty()))
+        share
+            .documents()
+            .read_signed(forest)
+            .map_or(Ok(None), |document| Self::planted(&document, &Registry::empty()))
     }
 
     fn planted(document: &ForestDocument, registry: &Registry) -> Result<Option<Self>, CliError> {

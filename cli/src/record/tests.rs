@@ -48,7 +48,7 @@ impl TestShare {
         };
         let share =
             Self { dir: tempfile::tempdir().unwrap(), key: OperatorKey::generate().unwrap(), identity };
-        share.client().ensure_signed(&share.identity.id, Some("p1"), |_| true).unwrap();
+        share.client().documents().ensure_signed(&share.identity.id, Some("p1"), |_| true).unwrap();
         share.sign(|document| {
             share.identity.write_identity(document);
             deployment::set(document, &binaries("old"));
@@ -74,7 +74,7 @@ impl TestShare {
     }
 
     fn sign(&self, change: impl Fn(&mut ForestDocument)) -> ForestDocument {
-        let document = self.client().update_signed(&self.identity.id, |document| {
+        let document = self.client().documents().update_signed(&self.identity.id, |document| {
             change(document);
             Ok(())
         });
@@ -209,11 +209,16 @@ fn recovery_from_scratch_keeps_the_members_and_discards_the_binaries() {
     let share = TestShare::new();
     let before = share.read(&share.registry());
     let client = share.client();
-    let previous = client.read_signed(&before.id).unwrap();
-    let next =
-        fresh_instance(&before.id, None, Some(&previous), [], &client.require_key(&before.id).unwrap())
-            .unwrap();
-    client.publish_new_instance(&next).unwrap();
+    let previous = client.documents().read_signed(&before.id).unwrap();
+    let next = fresh_instance(
+        &before.id,
+        None,
+        Some(&previous),
+        [],
+        &client.keyring.require_key(&before.id).unwrap(),
+    )
+    .unwrap();
+    client.documents().publish_new_instance(&next).unwrap();
     let after = ForestRecord::read_signed(&share.client(), &before.id).unwrap();
     assert_eq!(after, Some(ForestRecord { binaries: None, ..before }));
 }

@@ -226,7 +226,7 @@ impl OperationLock {
     /// Renews `file` on a thread of its own, because the command's thread may block, for example at a prompt.
     fn keep(&self, share: &RegistryClient, forest: &ForestId, mut file: LockFile) -> Result<(), CliError> {
         // The previous holder may have changed the forest.
-        share.forget_recent_reads();
+        share.recent.forget();
 
         let (stop, stopped) = mpsc::channel();
         let state = self.state.clone();
@@ -260,5 +260,5 @@ impl OperationLock {
 }
 
 fn share_generation(share: &RegistryClient, forest: &ForestId) -> u64 {
-    share.read_sealed_copy(forest).map_or(0, |document| document.content().share_generation())
+    share.own_copies.read_sealed_copy(forest).map_or(0, |document| document.content().share_generation())
 }

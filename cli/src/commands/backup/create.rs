@@ -103,10 +103,10 @@ impl CreateBackupArgs {
                 let manifest = forest.call(&node, request, progress).await?;
                 let share = opened.provider.registry_client();
                 let file = manifest.backup.id.manifest_path();
-                let document = share.read_signed(&self.forest).ok();
+                let document = share.documents().read_signed(&self.forest).ok();
                 let path = match document.and_then(|document| document.spec.backup?.to) {
                     Some(url) => format!("{url}/{}/{file}", self.forest),
-                    None => share.backups(&self.forest).display_path(&file),
+                    None => share.storage.backups(&self.forest).display_path(&file),
                 };
                 CreatedBackup { manifest, path }
             }
@@ -132,7 +132,7 @@ impl CreateBackupArgs {
         repository: &WritableRepository,
         progress: &mut ProgressReporter,
     ) -> Result<CreatedBackup, CliError> {
-        let document = forest.provider.registry_client().read_signed(&self.forest)?;
+        let document = forest.provider.registry_client().documents().read_signed(&self.forest)?;
         let recipients: Vec<_> = document.backup_recipients()?.iter().map(ToString::to_string).collect();
 
         let id = BackupId::at(Timestamp::now());

@@ -57,7 +57,7 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
     }
 
     let share = find_backup_share(forest, None, cx);
-    let document = share.as_ref().ok().and_then(|share| share.read_signed(forest).ok());
+    let document = share.as_ref().ok().and_then(|share| share.documents().read_signed(forest).ok());
     let ids = args.select(&repository, document.as_ref())?;
     let remaining = repository.ids()?.iter().filter(|id| !ids.contains(id)).count();
     let path = repository.display_path("");

@@ -115,7 +115,7 @@ impl<'a> Change<'a> {
         let record = provider.machines(id)?.new_record(&registry, id)?;
         // A dry run creates no operator key, so the key is replaced when the document is signed.
         let mut document = first_document(id, record.provisioning_id.clone(), &operator_key::generate()?)?;
-        document.share = provider.registry_client().is_built_in().then(ShareLocation::default);
+        document.share = provider.registry_client().storage.is_built_in().then(ShareLocation::default);
         record.write_identity(&mut document);
 
         let forest = LocatedForest { provider, record, nodes: NodeDiscoveryResult::default() };

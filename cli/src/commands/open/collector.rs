@@ -321,7 +321,10 @@ impl<'a> PageDataCollector<'a> {
 
         let env = provider.env.clone();
         let read = move |share: &RegistryClient| {
-            share.read_signed(&forest).map(|document| (is_command_running(share, &document, &env), document))
+            share
+                .documents()
+                .read_signed(&forest)
+                .map(|document| (is_command_running(share, &document, &env), document))
         };
         // A forest that was set up by hand may have no signed document, and then it has no users.
         if let Ok((is_running, document)) = self.read_share(read).await {
@@ -368,7 +371,7 @@ fn read_recent_backups(
         return Ok(RecentBackups::default());
     }
 
-    let trust = share.backup_trust(&share.read_signed(forest)?)?;
+    let trust = share.own_copies.backup_trust(&share.documents().read_signed(forest)?)?;
     let revoked_keys = trust.revoked_keys.len();
     if known.revoked_keys != revoked_keys || known.since + MANIFEST_TTL < Timestamp::now() {
         known = VerifiedManifests { manifests: Vec::new(), since: Timestamp::now(), revoked_keys };

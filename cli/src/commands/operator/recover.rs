@@ -75,7 +75,7 @@ impl Recovery {
             requires_tunnel = of_node.as_ref().is_some_and(|document| document.content().requires_tunnel);
             first_instance = of_node
                 .map(|document| document.content().first_instance.clone())
-                .or_else(|| forest.provider.registry_client().claimed_first_instance(id));
+                .or_else(|| forest.provider.registry_client().documents().claimed_first_instance(id));
         }
 
         let ssh_key = match forest.provider.services.ssh_keys.as_deref() {
@@ -175,7 +175,7 @@ impl Recovery {
 
 /// Returns the newest verified document, unsealed by this machine's key or else by the first node that can.
 async fn read_through_nodes(forest: &LocatedForest<'_>) -> Result<ForestDocument, CliError> {
-    let mut document = forest.provider.registry_client().read_trusted(&forest.record.id)?;
+    let mut document = forest.provider.registry_client().documents().read_trusted(&forest.record.id)?;
     for node in &forest.record.members {
         if !document.content().is_sealed() {
             break;

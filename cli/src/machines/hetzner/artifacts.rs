@@ -118,10 +118,10 @@ pub(in crate::machines) fn open_stored(
     share: &RegistryClient,
     artifact: &ShareArtifactRef,
 ) -> Result<Box<dyn Read>, CliError> {
-    if let Ok(file) = share.open_file(&StoredForm::Plain.path(&artifact.file)) {
+    if let Ok(file) = share.storage.open_file(&StoredForm::Plain.path(&artifact.file)) {
         return Ok(Box::new(file));
     }
-    let file = share.open_file(&StoredForm::Compressed.path(&artifact.file))?;
+    let file = share.storage.open_file(&StoredForm::Compressed.path(&artifact.file))?;
     Ok(Box::new(GzDecoder::new(file).take(MAX_UNPACKED_BYTES)))
 }
 
@@ -135,7 +135,7 @@ impl HetznerProvider {
             }
         }
         let is_last_forest = artifacts::share_connection_count(registry) == 0;
-        let names = self.registry_client.backend().list(SHARE_BIN_DIR).unwrap_or_default();
+        let names = self.registry_client.storage.backend().list(SHARE_BIN_DIR).unwrap_or_default();
         for name in names.iter().filter(|name| name.starts_with(PARTIAL_UPLOAD_PREFIX)) {
             let path = format!("{SHARE_BIN_DIR}/{name}");
             if is_last_forest || self.is_abandoned_upload(&path) {
@@ -145,19 +145,19 @@ impl HetznerProvider {
         if is_last_forest {
             // This removes only empty directories.
             for dir in [SHARE_BIN_DIR, RECORD_DIR] {
-                let _ = self.registry_client.backend().rmdir(dir);
+                let _ = self.registry_client.storage.backend().rmdir(dir);
             }
         }
     }
 
     /// Returns whether a file on the share is more than 24 hours old, which is longer than any upload takes.
     fn is_abandoned_upload(&self, path: &str) -> bool {
-        let modified = self.registry_client.backend().modified(path);
+        let modified = self.registry_client.storage.backend().modified(path);
         modified.is_ok_and(|time| Timestamp::now().duration_since(time) > SignedDuration::from_hours(24))
     }
 
     fn remove_share_file(&self, path: &str) {
-        match self.registry_client.backend().remove(path) {
+        match self.registry_client.storage.backend().remove(path) {
             Err(err) if err.kind != RegistryBackendErrorKind::NotFound => tracing::warn!(%err,
                 "failed to delete a file from the share"),
             _ => {}

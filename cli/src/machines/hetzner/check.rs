@@ -166,7 +166,7 @@ fn check_storage(checks: &mut SetupCheckCollector<'_>) {
     };
 
     let url = provider.location.url("");
-    match provider.registry_client.directory_exists() {
+    match provider.registry_client.storage.directory_exists() {
         Ok(true) => {
             checks.record("storage", "directory", Ok(url.to_string()));
             checks.check_write_access(&provider.registry_client);

@@ -205,7 +205,7 @@ impl DnsRecords for HetznerProvider {
     }
 
     async fn publish(&self, record: &ForestRecord, withdrawn: &[NodeId]) -> Result<Duration, CliError> {
-        let document = self.registry_client.read_signed(&record.id)?;
+        let document = self.registry_client.documents().read_signed(&record.id)?;
         let rule =
             if document.spec.uses_acme() { PublicationRule::Certified } else { PublicationRule::Active };
         let mut desired = DesiredRecords {
@@ -226,7 +226,7 @@ impl DnsRecords for HetznerProvider {
             return Ok(());
         }
 
-        let document = self.registry_client.read_signed(&record.id)?;
+        let document = self.registry_client.documents().read_signed(&record.id)?;
         hostnames.retain(|name| !document.spec.clients.hostnames.contains(name));
         hostnames.extend_from_slice(&document.spec.clients.hostnames);
 

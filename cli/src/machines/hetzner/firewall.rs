@@ -55,7 +55,7 @@ impl CloudFirewallPolicy {
     /// # Errors
     /// Returns a [`CliError`] if the share cannot be read.
     pub fn read(registry_client: &RegistryClient, record: &ForestRecord) -> Result<Self, CliError> {
-        match registry_client.read_signed(&record.id) {
+        match registry_client.documents().read_signed(&record.id) {
             // Without a document, no node accepts external clients.
             Err(err) if err.reason == Reason::DocumentMissing => Ok(Self::default()),
             document => Ok(Self::of(&document?)),

@@ -43,7 +43,7 @@ impl CloudInitUserDataGenerator for CloudInitDataBuilder<'_> {
     fn admit(&self, nodes: &[&NodeId]) -> Result<(), CliError> {
         let keys: Vec<_> =
             nodes.iter().map(|&node| (node.clone(), self.keys[node].public_key().clone())).collect();
-        self.provider.registry_client.admit(self.inputs.forest, &keys).map(drop)
+        self.provider.registry_client.documents().admit(self.inputs.forest, &keys).map(drop)
     }
 
     fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {

@@ -28,7 +28,7 @@ impl HetznerProvider {
         servers: &[CloudServer],
         generated: &BTreeMap<NodeId, NodeKey>,
     ) -> Result<(), CliError> {
-        let document = self.registry_client.read_signed(&record.id)?;
+        let document = self.registry_client.documents().read_signed(&record.id)?;
         let mut keys = Vec::new();
         for server in servers {
             let (Some(key), Some(target)) = (retired_key_of(server, &document), probe_target(server)) else {
@@ -42,7 +42,7 @@ impl HetznerProvider {
                 keys.push((target.node, key));
             }
         }
-        self.registry_client.admit(&record.id, &keys).map(drop)
+        self.registry_client.documents().admit(&record.id, &keys).map(drop)
     }
 }
 

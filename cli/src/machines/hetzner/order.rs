@@ -66,7 +66,7 @@ impl MachineOrder for HetznerOrder<'_> {
         let uploads = upload_plan.start(provider, &cache)?;
 
         let share = &provider.registry_client;
-        let document = share.read_signed(&record.id)?;
+        let document = share.documents().read_signed(&record.id)?;
         let inputs = CloudInitDataInputs {
             forest: &record.id,
             operator: document.pins().to_section(),

@@ -68,7 +68,7 @@ impl HetznerProvider {
         if !is_new {
             servers = self.list_servers(record).await?;
             // A plant may have been interrupted before it signed the document.
-            if let Ok(document) = self.registry_client.read_signed(&record.id) {
+            if let Ok(document) = self.registry_client.documents().read_signed(&record.id) {
                 stored = document.spec.hetzner;
             }
         }

@@ -67,6 +67,7 @@ pub(crate) async fn wait_for_share(cx: &CliCommandContext<'_>) -> Result<(), Cli
         resume_command: "morpheus config check storage".to_owned(),
         undo_command: None,
     });
-    let attempt = async |_: &mut ProgressReporter| provider.registry_client.directory_exists().map(drop);
+    let attempt =
+        async |_: &mut ProgressReporter| provider.registry_client.storage.directory_exists().map(drop);
     activation::retry_until_active(cx.env, "registry", &mut progress, attempt).await
 }

@@ -181,7 +181,7 @@ impl LocalForestProvider {
             keys.push((node.clone(), node::ensure_key(&dir)?));
         }
 
-        let document = self.registry_client.admit(&record.id, &keys)?;
+        let document = self.registry_client.documents().admit(&record.id, &keys)?;
         for node in &stopped {
             node::write_node_config(&self.layout, record, node, &document.pins(), &cache)?;
         }
@@ -204,7 +204,7 @@ impl LocalForestProvider {
 
     /// Rewrites the configuration of a running node and waits until its agent has reloaded it. Its servers keep running.
     async fn reconfigure_node(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
-        let pins = self.registry_client.read_signed(&record.id)?.pins();
+        let pins = self.registry_client.documents().read_signed(&record.id)?.pins();
         node::write_node_config(&self.layout, record, node, &pins, &ArtifactCache::of(record, &self.env)?)?;
 
         let dir = self.layout.node(&record.id, node);

@@ -36,7 +36,7 @@ pub(in crate::machines) fn check_setup(
     if let Some(share) = configured
         && is_selected(SetupCheckArea::Storage)
     {
-        match share.directory_exists() {
+        match share.storage.directory_exists() {
             Ok(true) => checks.check_write_access(&share),
             Ok(false) => {
                 let detail = "this cannot be tested until the share's directory exists";
@@ -50,7 +50,7 @@ pub(in crate::machines) fn check_setup(
         // The agents write these as root.
         let forests = forests.into_iter().flatten().filter_map(|name| name.parse().ok());
         let backups: Result<usize, CliError> =
-            forests.map(|forest| Ok(share.backups(&forest).ids()?.len())).sum();
+            forests.map(|forest| Ok(share.storage.backups(&forest).ids()?.len())).sum();
         checks.record("storage", "backups", backups.map(|count| pluralize(count, "backup")));
     }
 }
@@ -62,7 +62,7 @@ pub(in crate::machines) fn check_built_in_shares(
 ) {
     for forest in share::built_in_forests(cx.env) {
         let result = share::open(&forest, cx)
-            .and_then(|share| share.outage().map_or(Ok(format!("that of {forest} responds")), Err));
+            .and_then(|share| share.storage.outage().map_or(Ok(format!("that of {forest} responds")), Err));
         let result =
             result.map_err(|error| error.map_text(|text| fill_placeholder(text, "FOREST", forest.as_str())));
         checks.record("storage", "built-in share", result);

@@ -267,7 +267,7 @@ impl SshProvider {
             NodeRegistryAccessMethod::MountedPath(path) => (None, Some(path.clone())),
             NodeRegistryAccessMethod::BuiltIn => (None, None),
         };
-        let built_in_share = if self.registry_client.is_built_in() { Some(true) } else { None };
+        let built_in_share = if self.registry_client.storage.is_built_in() { Some(true) } else { None };
 
         let node = AgentYaml::new(record.id.clone(), node.clone());
         Ok(AgentYaml { address: machine.peer_address.ip(), share, built_in_share, registry, ..node }

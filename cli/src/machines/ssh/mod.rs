@@ -89,7 +89,7 @@ impl SshProvider {
 
         let mut node_access = NodeRegistryAccessMethod::BuiltIn;
         if let Some(path) = path
-            && !registry_client.is_built_in()
+            && !registry_client.storage.is_built_in()
         {
             if let Some(storage) = load_storage_box(&path, env)? {
                 node_access = NodeRegistryAccessMethod::SmbShare(storage.share);

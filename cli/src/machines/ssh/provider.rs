@@ -176,7 +176,7 @@ impl Machines for SshProvider {
             inventory => inventory?.machines,
         };
 
-        if !options.force && self.registry_client.outage().is_some() {
+        if !options.force && self.registry_client.storage.outage().is_some() {
             let checks = machines.iter().map(|(node, machine)| self.require_no_other_node(node, machine));
             join_all(checks).await.into_iter().collect::<Result<(), _>>()?;
         }
@@ -226,7 +226,7 @@ impl Machines for SshProvider {
     }
 
     async fn forget_forest(&self, record: &ForestRecord) -> Result<(), CliError> {
-        match self.registry_client.is_built_in() {
+        match self.registry_client.storage.is_built_in() {
             true => atomic_file::remove_dir_if_exists(&share::local_dir(&record.id, &self.env)?),
             false => Ok(()),
         }
@@ -283,7 +283,7 @@ impl SshProvider {
     /// that a command waits for only one of the two.
     pub(crate) async fn connect_early(&self, forest: &ForestId, copies: RegistryClient) {
         let share = self.registry_client.clone();
-        let login = tokio::task::spawn_blocking(move || share.outage());
+        let login = tokio::task::spawn_blocking(move || share.storage.outage());
         let probe = async {
             let registry = copies.read(forest).ok()?;
             let record = ForestRecord::read(&copies, &registry, forest).ok()??;

@@ -72,7 +72,7 @@ impl MachineOrder for SshOrder<'_> {
         let cache = ArtifactCache::of(record, &provider.env)?;
         self.files.store(&cache)?;
 
-        let operator = provider.registry_client.read_signed(&record.id)?.pins().to_section();
+        let operator = provider.registry_client.documents().read_signed(&record.id)?.pins().to_section();
         let install = async |(node, plan): &(NodeId, Result<MachinePlan, CliError>)| -> Result<_, CliError> {
             let plan = plan.as_ref().map_err(Clone::clone)?;
             let config = provider.render_config(record, (node, plan), binaries, operator.clone())?;
@@ -93,7 +93,7 @@ impl MachineOrder for SshOrder<'_> {
         let admitted = self.plans.iter().filter(|(node, _)| keys.iter().any(|(other, _)| other == node));
 
         // One signature records both, because the next one must wait until this is committed.
-        provider.registry_client.update_signed(&record.id, |document| {
+        provider.registry_client.documents().update_signed(&record.id, |document| {
             deployment::require_same_forest(document, record)?;
             let mut inventory: SshMachineInventory = deployment::section(document)?;
             for (node, plan) in admitted.clone().filter_map(|(node, plan)| Some((node, plan.as_ref().ok()?)))
@@ -232,7 +232,7 @@ impl SshProvider {
         binaries: &NodeBinaries,
     ) -> Result<PlannedMachineInstall, CliError> {
         // A forest that has not been planted has no signed document.
-        let document = self.registry_client.read_signed(&record.id);
+        let document = self.registry_client.documents().read_signed(&record.id);
         let operator =
             document.map_or_else(|_| placeholder_operator_section(), |document| document.pins().to_section());
 

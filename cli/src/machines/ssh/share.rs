@@ -99,7 +99,7 @@ pub(crate) async fn discover(
     let ssh = cx.ssh.client(cx.env)?;
 
     let mut keys = spec.operator_keys();
-    keys.extend(own_copies(forest, cx).own_key()?.map(|key| key.public_key().clone()));
+    keys.extend(own_copies(forest, cx).keyring.own_key()?.map(|key| key.public_key().clone()));
 
     let mut answers: FuturesUnordered<_> =
         spec.machines.iter().map(|machine| ask_machine(&ssh, machine, forest)).collect();

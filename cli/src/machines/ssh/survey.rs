@@ -284,7 +284,7 @@ impl SshProvider {
         if let Some(config) = &facts.config {
             return Err(installed_node_error(record, &spec.destination, &config.owner));
         }
-        if self.registry_client.is_built_in() && facts.has_mounted_share {
+        if self.registry_client.storage.is_built_in() && facts.has_mounted_share {
             let message = format!(
                 "{} has a file system mounted at /mnt/forest, where the node would write its copy of the \
                  registry",

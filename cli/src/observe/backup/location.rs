@@ -52,7 +52,7 @@ impl BackupLocation {
             return open_path(forest, Path::new(from));
         }
 
-        let repository = find_backup_share(forest, None, cx)?.backups(forest);
+        let repository = find_backup_share(forest, None, cx)?.storage.backups(forest);
         Ok(Self { repository, bucket: None, id: None, is_explicit: false })
     }
 
@@ -83,9 +83,12 @@ impl BackupLocation {
     pub(crate) fn target(share: &RegistryClient, forest: &ForestId) -> Result<Self, CliError> {
         match signed_bucket(share, forest)? {
             Some(bucket) => Self::in_bucket(bucket, forest),
-            None => {
-                Ok(Self { repository: share.backups(forest), bucket: None, id: None, is_explicit: false })
-            }
+            None => Ok(Self {
+                repository: share.storage.backups(forest),
+                bucket: None,
+                id: None,
+                is_explicit: false,
+            }),
         }
     }
 
@@ -110,7 +113,7 @@ impl BackupLocation {
             }
         };
 
-        let on_share = share.backups(forest);
+        let on_share = share.storage.backups(forest);
         let shared_ids = on_share.ids().unwrap_or_default();
         if id.as_ref().is_none_or(|id| !shared_ids.contains(id)) {
             let target = match spec_file_bucket(given, cx)? {
@@ -211,7 +214,7 @@ fn spec_file_bucket(
 
 fn signed_bucket(share: &RegistryClient, forest: &ForestId) -> Result<Option<BucketAccess>, Fault> {
     // Any client of the share can make up an open forest.
-    let document = share.read_signed(forest).ok().filter(|document| document.open_key.is_none());
+    let document = share.documents().read_signed(forest).ok().filter(|document| document.open_key.is_none());
     document.map_or(Ok(None), |document| document.backup_bucket())
 }
 

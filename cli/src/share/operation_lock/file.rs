@@ -104,8 +104,8 @@ impl LockFile {
         };
         match file.write(&file.name) {
             // The first plant locks its forest before the share's directory exists.
-            Err(_) if share.directory_exists() == Ok(false) => {
-                share.create_directories(&[])?;
+            Err(_) if share.storage.directory_exists() == Ok(false) => {
+                share.storage.create_directories(&[])?;
                 file.write(&file.name)?;
             }
             result => result?,
@@ -129,7 +129,7 @@ impl LockFile {
 
     /// Deletes the files of all other commands, and returns one of those that may still be running.
     pub(super) fn evict_other_holders(&self) -> Result<Option<LockHolder>, CliError> {
-        self.visit_live_holders(|name| self.share.backend().remove(name))
+        self.visit_live_holders(|name| self.share.storage.backend().remove(name))
     }
 
     /// Replaces the file with a new one.
@@ -137,7 +137,7 @@ impl LockFile {
     /// # Errors
     /// Fails if the share cannot be accessed. The lock then remains valid until it expires.
     pub(super) fn renew(&mut self) -> Result<RenewalOutcome, CliError> {
-        let share = self.share.backend();
+        let share = self.share.storage.backend();
         // A command that has lost the lock must not write another file, not even briefly.
         let mut result = share.read(&self.name).map(drop);
         if result.is_ok() {
@@ -156,7 +156,7 @@ impl LockFile {
 
     fn write(&self, name: &str) -> Result<(), CliError> {
         let text = format!("{:#}\n", json!(self.holder));
-        self.share.backend().write_new_unsynced(name, text.as_bytes()).map_err(CliError::from)
+        self.share.storage.backend().write_new_unsynced(name, text.as_bytes()).map_err(CliError::from)
     }
 
     /// Calls `visit` with the name of each other lock file that is in force, and returns the holder of the last one.
@@ -167,7 +167,7 @@ impl LockFile {
         let mut last_holder = None;
         let prefix = name_prefix(&self.forest);
         for _ in 0..MAX_LISTINGS {
-            let names = self.share.backend().list("")?;
+            let names = self.share.storage.backend().list("")?;
             let mut others = names.iter().filter(|name| name.starts_with(&prefix) && **name != self.name);
             let visit_if_live = |name: &String| -> Result<(), RegistryBackendError> {
                 let Some(holder) = self.read_if_live(name)? else { return Ok(()) };
@@ -188,7 +188,7 @@ impl LockFile {
     fn read_if_live(&self, name: &str) -> Result<Option<LockHolder>, RegistryBackendError> {
         use RegistryBackendErrorKind::{NotRegularFile, TooLarge};
 
-        let share = self.share.backend();
+        let share = self.share.storage.backend();
         let holder: Option<LockHolder> = match share.read(name) {
             Ok((bytes, _)) => serde_json::from_slice(&bytes).ok(),
             Err(err) if matches!(err.kind, NotRegularFile | TooLarge) => return Ok(None),
@@ -214,7 +214,7 @@ impl LockFile {
 
 impl Drop for LockFile {
     fn drop(&mut self) {
-        match self.share.backend().remove(&self.name) {
+        match self.share.storage.backend().remove(&self.name) {
             // The liveness file stays, so that the next command on this machine need not wait for the expiry.
             Err(err) if err.kind != RegistryBackendErrorKind::NotFound => {
                 tracing::info!(%err, "failed to release the operation lock");
@@ -243,7 +243,7 @@ pub(crate) fn describe_lock_holder(
         Some(file) => rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockShared).is_ok(),
         None => holder.process.has_exited(&ProcessIdentity::current("morpheus")),
     };
-    let describe = |name: &String| match share.backend().read(name) {
+    let describe = |name: &String| match share.storage.backend().read(name) {
         // An incomplete file keeps no command from taking the lock.
         Ok((bytes, _)) => serde_json::from_slice(&bytes)
             .ok()
@@ -253,7 +253,7 @@ pub(crate) fn describe_lock_holder(
         Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Some("another command".to_owned()),
         Err(_) => None,
     };
-    unexpired_files(share.backend(), forest).ok()?.iter().find_map(describe)
+    unexpired_files(share.storage.backend(), forest).ok()?.iter().find_map(describe)
 }
 
 fn unused_name(forest: &ForestId) -> String {

@@ -139,7 +139,12 @@ fn reader_sees_a_lock_until_it_expires_and_leaves_it_in_place() {
 #[test]
 fn file_of_a_command_that_was_killed_while_writing_it_is_no_lock() {
     let fixture = LockFixture::new();
-    fixture.share.backend().write_new_unsynced(&format!("{}.operation-0.lock", fixture.forest), b"").unwrap();
+    fixture
+        .share
+        .storage
+        .backend()
+        .write_new_unsynced(&format!("{}.operation-0.lock", fixture.forest), b"")
+        .unwrap();
     assert!(!is_locked(&fixture.share, &fixture.forest, None));
 }
 

@@ -14,17 +14,17 @@ use crate::error::CliError;
 impl RegistryClient {
     /// Moves aside whatever would make an update of the registry or of the forest's documents fail, and returns the registry.
     pub fn make_usable(&self, forest: &ForestId) -> Result<Registry, CliError> {
-        self.forget_recent_reads();
-        clear_update_obstacles(&*self.backend, RECORD_DIR)?;
-        self.ensure_directory(RECORD_DIR)?;
-        self.quarantine::<Registry>(&self.files)?;
+        self.recent.forget();
+        clear_update_obstacles(&*self.storage.backend, RECORD_DIR)?;
+        self.storage.ensure_directory(RECORD_DIR)?;
+        self.quarantine::<Registry>(&self.storage.files)?;
         self.quarantine::<ClusterRecordFile>(&cluster_record::file_paths(forest))?;
         self.quarantine::<SignedForestDocument>(&signed_document::document_paths(forest))?;
         match self.update(|_| Ok(None)) {
             // This update only repairs the registry from its last good copy, which may be padded beyond the size limit.
             Err(err) if err.reason == Reason::RegistryWrite => {
-                let aside = format!("{}.corrupt-{:08x}", self.files.file, rand::random::<u32>());
-                self.backend.move_new(&self.files.last_good, &aside).map_err(|_| err)?;
+                let aside = format!("{}.corrupt-{:08x}", self.storage.files.file, rand::random::<u32>());
+                self.storage.backend.move_new(&self.storage.files.last_good, &aside).map_err(|_| err)?;
                 self.update(|_| Ok(None))?;
             }
             result => result?,
@@ -33,7 +33,7 @@ impl RegistryClient {
     }
 
     fn quarantine<D: SharedFile>(&self, files: &SharedFilePaths) -> Result<(), CliError> {
-        Ok(quarantine_unusable(&*self.backend, files, D::NEWEST_FORMAT, |bytes: &[u8]| {
+        Ok(quarantine_unusable(&*self.storage.backend, files, D::NEWEST_FORMAT, |bytes: &[u8]| {
             D::parse(bytes).is_ok()
         })?)
     }

@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::RegistryClient;
+use super::ShareStorage;
 use crate::error::CliError;
 use crate::host::atomic_file;
 
@@ -22,7 +22,7 @@ struct TestedServer {
     conformance: ServerConformance,
 }
 
-impl RegistryClient {
+impl ShareStorage {
     /// Runs `update`, which checks a WebDAV server only if this machine has no record of it.
     pub(super) fn with_tested_server(
         &self,
@@ -60,6 +60,6 @@ impl RegistryClient {
     }
 
     fn tested_server_path(&self) -> Option<PathBuf> {
-        self.local_path("shares", "webdav")
+        self.device.path("shares", "webdav")
     }
 }

@@ -40,7 +40,7 @@ impl RegistryClient {
     /// therefore knows every honest writer.
     ///
     /// # Errors
-    /// Fails like [`Self::read_signed`].
+    /// Fails like [`super::SignedDocuments::read_signed`].
     pub(crate) fn verify_registry(
         &self,
         file: &Registry,
@@ -59,19 +59,19 @@ impl RegistryClient {
         verify: impl Fn(&ForestDocument) -> V,
         has_rejection: impl Fn(&V) -> bool,
     ) -> Result<V, CliError> {
-        let is_reused = self.recent_document(forest).is_some();
-        let view = verify(&self.read_signed(forest)?);
+        let is_reused = self.documents().recent_document(forest).is_some();
+        let view = verify(&self.documents().read_signed(forest)?);
         if !is_reused || !has_rejection(&view) {
             return Ok(view);
         }
-        self.remember_document(None);
-        Ok(verify(&self.read_signed(forest)?))
+        self.recent.remember_document(None);
+        Ok(verify(&self.documents().read_signed(forest)?))
     }
 
     /// Deletes the entries and tombstones of `forest` that every reader ignores: forged ones and former members' entries.
     ///
     /// # Errors
-    /// Fails like [`Self::read_signed`] and [`Self::update`].
+    /// Fails like [`super::SignedDocuments::read_signed`] and [`Self::update`].
     pub(crate) fn clean_registry(&self, forest: &ForestId) -> Result<(), CliError> {
         let clean = |file: &Registry| self.verify_registry(file, forest).map(|view| view.repaired());
         // An update takes the write lease even if it changes nothing.
@@ -81,14 +81,14 @@ impl RegistryClient {
     /// Reads the cluster record of `forest`. It is empty if the file is missing, damaged or not signed by a member.
     ///
     /// # Errors
-    /// Fails if the share is not accessible, and like [`Self::read_signed`].
+    /// Fails if the share is not accessible, and like [`super::SignedDocuments::read_signed`].
     pub(crate) fn read_cluster_record(&self, forest: &ForestId) -> Result<VerifiedClusterRecord, CliError> {
         let files = cluster_record::file_paths(forest);
         let timeouts = RegistryTimeouts::default();
-        let file = match read::<ClusterRecordFile>(&*self.backend, &SystemClock, &timeouts, &files) {
+        let file = match read::<ClusterRecordFile>(&*self.storage.backend, &SystemClock, &timeouts, &files) {
             Ok(parsed) => {
-                if self.is_built_in {
-                    self.cache(&files.file, Some(parsed.value.render()));
+                if self.storage.is_built_in {
+                    self.cache.store(&files.file, Some(parsed.value.render()));
                 }
                 parsed.value
             }

@@ -31,11 +31,11 @@ pub(super) struct ForestTrust {
 impl ForestTrust {
     /// Reads the signed document of `forest`, and this machine's operator key if it has one. Blocks.
     pub(super) fn read(registry_client: &RegistryClient, forest: &ForestId) -> Result<Self, CliError> {
-        let document = registry_client.read_signed(forest)?;
+        let document = registry_client.documents().read_signed(forest)?;
         // The author of an open document chose its instance, and must not get a token that a closed forest accepts.
         let operator_key = match &document.open_key {
             Some(key) => Some(key.clone()),
-            None => registry_client.own_key()?,
+            None => registry_client.keyring.own_key()?,
         };
         Ok(Self { document, operator_key })
     }

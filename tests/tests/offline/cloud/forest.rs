@@ -43,8 +43,8 @@ impl TempShare {
         record: &ForestRecord,
         change: impl Fn(&mut Membership),
     ) -> Result<ForestRecord, CliError> {
-        self.client.ensure_signed(&record.id, Some(&record.provisioning_id), |_| true)?;
-        let document = self.client.update_signed(&record.id, |document| {
+        self.client.documents().ensure_signed(&record.id, Some(&record.provisioning_id), |_| true)?;
+        let document = self.client.documents().update_signed(&record.id, |document| {
             record.write_identity(document);
             change(&mut document.membership);
             Ok(())

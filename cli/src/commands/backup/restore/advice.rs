@@ -36,7 +36,8 @@ impl RestoreOperation<'_> {
     /// Returns whether an earlier command has begun to restore this backup, so that the operator has chosen already.
     fn is_resuming(&self, cx: &CliCommandContext<'_>) -> bool {
         let forest = &self.args.forest.id;
-        let Ok(document) = find_backup_share(forest, None, cx).and_then(|share| share.read_signed(forest))
+        let Ok(document) =
+            find_backup_share(forest, None, cx).and_then(|share| share.documents().read_signed(forest))
         else {
             return false;
         };

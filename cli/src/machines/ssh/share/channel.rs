@@ -82,7 +82,7 @@ struct Overview {
 
 impl ShareChannel for SshShareChannel {
     fn display_prefix(&self) -> String {
-        self.copies.backend().display_path("")
+        self.copies.storage.backend().display_path("")
     }
 
     fn send(&self, operation: FileOperation) -> Result<FileReply, ShareFailure> {
@@ -108,7 +108,7 @@ impl ShareChannel for SshShareChannel {
 impl SshShareChannel {
     /// Returns this machine's document if it places the share on a node.
     fn hosted_document(&self) -> Option<ForestDocument> {
-        let document = self.copies.read_sealed_copy(&self.forest)?.content().clone();
+        let document = self.copies.own_copies.read_sealed_copy(&self.forest)?.content().clone();
         let has_host = document.share.as_ref()?.host.is_some();
         if !has_host {
             return None;
@@ -220,7 +220,7 @@ impl SshShareChannel {
                 }
                 Ok((_, ShareOverview::Cached { cause: refusal, document: file, copies })) => {
                     // A document that this machine does not accept changes nothing.
-                    let imported = self.copies.import_signed(&self.forest, &file);
+                    let imported = self.copies.documents().import_signed(&self.forest, &file);
                     if let Ok(DocumentImport::Rejected(DocumentRejection::UnknownSigner(_))) = imported {
                         self.found_unknown_signer.store(true, Ordering::Relaxed);
                     }

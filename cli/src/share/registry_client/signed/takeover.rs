@@ -12,11 +12,12 @@ use forest_core::signed_document::{self, ForestDocument, RECORD_DIR, TrustedDocu
 use forest_shared_file::SharedFile as _;
 use jiff::Timestamp;
 
-use super::{BINARIES_SECTION, admit_node, first_document, sign};
+use super::admission::admit_node;
+use super::{BINARIES_SECTION, SignedDocuments, first_document};
 use crate::error::CliError;
-use crate::share::registry_client::RegistryClient;
+use crate::share::registry_client::keyring::sign;
 
-impl RegistryClient {
+impl SignedDocuments<'_> {
     /// Like [`Self::update_signed`], but writes only this machine's copy, which the next update publishes.
     pub(crate) fn update_own_copy(
         &self,
@@ -26,15 +27,15 @@ impl RegistryClient {
         let current = self.read_unsealed(forest)?;
         let mut next = current.clone();
         change(&mut next)?;
-        let signed = self.sign_successor(&current, next)?;
-        self.save_own_copy(&signed)?;
+        let signed = self.keyring.sign_successor(&current, next)?;
+        self.own_copies.save_own_copy(&signed)?;
         Ok(signed.content().clone())
     }
 
     /// Signs `document` with its next counter. The result is stored nowhere.
     pub(crate) fn sign_unpublished(&self, document: &ForestDocument) -> Result<TrustedDocument, CliError> {
-        self.operator.has_signed_unpublished.store(true, Ordering::Relaxed);
-        self.sign_successor(document, document.clone())
+        self.session.has_signed_unpublished.store(true, Ordering::Relaxed);
+        self.keyring.sign_successor(document, document.clone())
     }
 
     /// Fills the directory in which this machine keeps a built-in share until a node is installed.
@@ -44,12 +45,12 @@ impl RegistryClient {
         document: &TrustedDocument,
         copies: ShareCopies,
     ) -> Result<(), CliError> {
-        self.ensure_directory(RECORD_DIR)?;
+        self.storage.ensure_directory(RECORD_DIR)?;
         let contents = [copies.registry, copies.cluster_record, Some(document.file().render())];
         for (file, content) in document_files(forest).iter().zip(contents) {
             let Some(content) = content else { continue };
-            self.discard(file)?;
-            self.backend.write_new(file, content.as_bytes())?;
+            self.storage.discard(file)?;
+            self.storage.backend.write_new(file, content.as_bytes())?;
         }
         Ok(())
     }
@@ -67,10 +68,10 @@ impl RegistryClient {
     /// Fails if this machine has no key, or if the share cannot be written.
     pub(crate) fn publish_new_instance(&self, document: &ForestDocument) -> Result<ForestDocument, CliError> {
         let forest = &document.forest;
-        let signed = sign(document, &self.require_key(forest)?)?;
+        let signed = sign(document, &self.keyring.require_key(forest)?)?;
         // Only an operator can move a built-in share, so the recovery must not depend on its host.
-        if self.is_built_in() && self.outage().is_some() {
-            self.save_own_copy(&signed)?;
+        if self.storage.is_built_in() && self.storage.outage().is_some() {
+            self.own_copies.save_own_copy(&signed)?;
             return Ok(signed.content().clone());
         }
         self.publish(forest, None, &mut |_| Ok(signed.clone()))

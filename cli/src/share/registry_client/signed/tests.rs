@@ -1,15 +1,19 @@
 use std::fs;
+use std::path::{Path, PathBuf};
 
+use forest_basics::id::NodeId;
 use forest_basics::testing::read_sample;
-use forest_core::keys::NodeKey;
+use forest_core::keys::{NodeKey, OperatorKey};
 use forest_core::spec::ForestSpec;
 use forest_core::spec::server_config::ServerConfig;
+use forest_shared_file::SharedFile as _;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::*;
 use crate::config::RegistryConfig;
 use crate::host::environment::OPERATOR_KEY_VARIABLE;
+use crate::share::registry_client::RegistryClient;
 
 /// A share in a directory, with the first document of the forest `grove`.
 struct SignedShare {
@@ -32,7 +36,7 @@ fn machine(dir: &Path, name: &str, key: &OperatorKey) -> RegistryClient {
 }
 
 fn set_variable(client: &RegistryClient, name: &str) -> Result<ForestDocument, CliError> {
-    client.update_signed(&grove(), |document| {
+    client.documents().update_signed(&grove(), |document| {
         document.env.insert(name.to_owned(), "1".into());
         Ok(())
     })
@@ -42,8 +46,10 @@ impl SignedShare {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let key = OperatorKey::generate().unwrap();
-        let first =
-            machine(dir.path(), "laptop", &key).ensure_signed(&grove(), Some("first"), |_| true).unwrap();
+        let first = machine(dir.path(), "laptop", &key)
+            .documents()
+            .ensure_signed(&grove(), Some("first"), |_| true)
+            .unwrap();
         Self { dir, key, first }
     }
 
@@ -64,15 +70,15 @@ fn discovered_forest_replaces_the_known_one_only_with_its_signer_and_without_obj
     let restored = first_document(&grove(), "restored".to_owned(), &colleague).unwrap();
     let restored = restored.sign(&colleague).unwrap();
     let trust = |key: &OperatorKey, confirmed: Option<String>| {
-        laptop.trust_signed(&grove(), key.public_key(), confirmed, Some(restored.file().clone()))
+        laptop.documents().trust_signed(&grove(), key.public_key(), confirmed, Some(restored.file().clone()))
     };
 
     assert_eq!(trust(&share.key, None).unwrap_err().reason, Reason::UnsignedChange);
     assert_eq!(trust(&colleague, Some("first".to_owned())).unwrap_err().reason, Reason::DocumentForeign);
-    assert_eq!(laptop.read_signed(&grove()).unwrap().instance, "first");
+    assert_eq!(laptop.documents().read_signed(&grove()).unwrap().instance, "first");
 
     trust(&colleague, None).unwrap();
-    assert_eq!(laptop.read_signed(&grove()).unwrap().instance, "restored");
+    assert_eq!(laptop.documents().read_signed(&grove()).unwrap().instance, "restored");
 }
 
 #[test]
@@ -110,7 +116,11 @@ fn operator_publishes_the_next_version_whatever_an_attacker_did_to_the_file_and_
         expected.env.insert(name.clone(), "1".into());
         expected.counter += 1;
         assert_eq!(set_variable(&laptop, &name).unwrap(), expected, "attack {index}");
-        assert_eq!(share.machine(&name).read_signed(&grove()).unwrap(), expected, "attack {index}");
+        assert_eq!(
+            share.machine(&name).documents().read_signed(&grove()).unwrap(),
+            expected,
+            "attack {index}"
+        );
     }
 }
 
@@ -120,12 +130,12 @@ fn machine_without_a_copy_neither_uses_nor_replaces_a_document_of_an_unknown_sig
     let colleague = machine(share.dir.path(), "colleague", &OperatorKey::generate().unwrap());
     assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::UnsignedChange);
     assert_eq!(
-        colleague.trust_signed(&grove(), share.key.public_key(), None, None).unwrap().version(),
+        colleague.documents().trust_signed(&grove(), share.key.public_key(), None, None).unwrap().version(),
         share.first.version()
     );
-    assert_eq!(colleague.read_unsealed(&grove()).unwrap_err().reason, Reason::OperatorKey);
+    assert_eq!(colleague.documents().read_unsealed(&grove()).unwrap_err().reason, Reason::OperatorKey);
     assert_eq!(set_variable(&colleague, "A").unwrap_err().reason, Reason::OperatorKey);
-    assert_eq!(share.machine("phone").read_signed(&grove()).unwrap(), share.first);
+    assert_eq!(share.machine("phone").documents().read_signed(&grove()).unwrap(), share.first);
 }
 
 #[test]
@@ -140,16 +150,17 @@ fn signer_that_a_spec_lists_is_accepted_only_with_all_that_the_machine_knows() {
         document.revoke(&stolen);
         Ok(())
     };
-    let known = laptop.update_signed(&grove(), lock_out).unwrap();
+    let known = laptop.documents().update_signed(&grove(), lock_out).unwrap();
     let is_accepted = |key: &OperatorKey, edit: &dyn Fn(&mut ForestDocument)| {
         let mut next = known.clone();
         next.counter += 1;
         edit(&mut next);
         let file = next.sign(key).unwrap().file().clone();
         laptop
+            .documents()
             .accept_signers(&grove(), &file, &[new.public_key().clone(), former.public_key().clone()])
             .unwrap();
-        *laptop.read_sealed_copy(&grove()).unwrap().file() == file
+        *laptop.own_copies.read_sealed_copy(&grove()).unwrap().file() == file
     };
     let drop_revocation = |next: &mut ForestDocument| {
         next.clone_from(&share.first);
@@ -176,20 +187,20 @@ fn copy_from_a_node_corrects_a_replay_to_a_machine_that_had_no_copy() {
     let on_node = SignedForestDocument::parse(&fs::read(share.file()).unwrap()).unwrap();
     fs::write(share.file(), replayed).unwrap();
     let phone = share.machine("phone");
-    assert_eq!(phone.read_signed(&grove()).unwrap(), share.first);
-    assert_eq!(phone.import_signed(&grove(), &on_node).unwrap(), DocumentImport::Accepted);
-    assert_eq!(phone.read_signed(&grove()).unwrap(), newest);
+    assert_eq!(phone.documents().read_signed(&grove()).unwrap(), share.first);
+    assert_eq!(phone.documents().import_signed(&grove(), &on_node).unwrap(), DocumentImport::Accepted);
+    assert_eq!(phone.documents().read_signed(&grove()).unwrap(), newest);
 }
 
 #[test]
 fn new_forest_does_not_inherit_the_document_of_an_earlier_one_with_the_same_name() {
     let share = SignedShare::new();
     let laptop = share.machine("laptop");
-    assert_eq!(laptop.ensure_signed(&grove(), Some("first"), |_| true).unwrap(), share.first);
-    let second = laptop.ensure_signed(&grove(), Some("second"), |_| true).unwrap();
+    assert_eq!(laptop.documents().ensure_signed(&grove(), Some("first"), |_| true).unwrap(), share.first);
+    let second = laptop.documents().ensure_signed(&grove(), Some("second"), |_| true).unwrap();
     assert_ne!(second.root, share.first.root);
     laptop.delete_secrets(&grove()).unwrap();
-    assert_eq!(laptop.read_signed(&grove()).unwrap_err().reason, Reason::DocumentMissing);
+    assert_eq!(laptop.documents().read_signed(&grove()).unwrap_err().reason, Reason::DocumentMissing);
 }
 
 #[test]
@@ -208,9 +219,9 @@ fn recovery_from_scratch_keeps_the_store_key_and_no_other_option_or_secret() {
         document.commit_server_config(&before);
         Ok(())
     };
-    laptop.update_signed(&grove(), configure).unwrap();
+    laptop.documents().update_signed(&grove(), configure).unwrap();
 
-    let previous = laptop.read_signed(&grove()).unwrap();
+    let previous = laptop.documents().read_signed(&grove()).unwrap();
     let recovered =
         takeover::fresh_instance(&grove(), None, Some(&previous), [], &OperatorKey::generate().unwrap())
             .unwrap();
@@ -232,21 +243,24 @@ fn open_document_is_only_read_and_never_for_a_forest_that_is_planted_or_known_as
     offer(&open);
 
     let phone = share.machine("phone").accepting_open_forests();
-    assert_eq!(phone.read_signed(&grove()).unwrap(), open);
+    assert_eq!(phone.documents().read_signed(&grove()).unwrap(), open);
     assert_eq!(set_variable(&phone, "CANARY").unwrap_err().reason, Reason::NotSupported);
 
     let client_of_a_provider = share.machine("phone");
-    assert_eq!(client_of_a_provider.read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
+    assert_eq!(
+        client_of_a_provider.documents().read_signed(&grove()).unwrap_err().reason,
+        Reason::UnsignedChange
+    );
     let laptop = share.machine("laptop").accepting_open_forests();
     assert_eq!(
-        laptop.trust_signed(&grove(), open_key.public_key(), None, None).unwrap_err().reason,
+        laptop.documents().trust_signed(&grove(), open_key.public_key(), None, None).unwrap_err().reason,
         Reason::NotSupported
     );
-    assert_eq!(laptop.read_signed(&grove()).unwrap(), share.first);
+    assert_eq!(laptop.documents().read_signed(&grove()).unwrap(), share.first);
 
     open.deployment.insert(BINARIES_SECTION.to_owned(), "canary".into());
     offer(&open);
-    assert_eq!(phone.read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
+    assert_eq!(phone.documents().read_signed(&grove()).unwrap_err().reason, Reason::UnsignedChange);
 }
 
 #[test]
@@ -254,16 +268,19 @@ fn document_that_an_operator_signed_in_a_later_format_is_replaced_only_by_a_reco
     let dir = tempfile::tempdir().unwrap();
     let key = read_sample("0.1/operator/throwaway-operator.key").trim().parse().unwrap();
     let laptop = machine(dir.path(), "laptop", &key);
-    let first = laptop.ensure_signed(&grove(), None, |_| true).unwrap();
+    let first = laptop.documents().ensure_signed(&grove(), None, |_| true).unwrap();
     let file = dir.path().join("secrets/grove.signed.json");
     let later = read_sample("future/grove.signed.json");
     fs::write(&file, &later).unwrap();
 
     assert_eq!(set_variable(&laptop, "A").unwrap_err().reason, Reason::ShareFormat);
-    assert_eq!(laptop.ensure_signed(&grove(), None, |_| true).unwrap_err().reason, Reason::ShareFormat);
+    assert_eq!(
+        laptop.documents().ensure_signed(&grove(), None, |_| true).unwrap_err().reason,
+        Reason::ShareFormat
+    );
     assert_eq!(fs::read_to_string(&file).unwrap(), later);
-    assert_eq!(laptop.read_signed(&grove()).unwrap().version(), first.version());
+    assert_eq!(laptop.documents().read_signed(&grove()).unwrap().version(), first.version());
 
-    laptop.publish_new_instance(&takeover::recovered_instance(&first, &key).unwrap()).unwrap();
+    laptop.documents().publish_new_instance(&takeover::recovered_instance(&first, &key).unwrap()).unwrap();
     assert!(set_variable(&laptop, "A").is_ok());
 }

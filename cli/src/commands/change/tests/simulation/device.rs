@@ -146,7 +146,7 @@ impl Device {
             opened.record.members.retain(|member| member != id);
             let others = opened.locate().await;
             let reading = others.read_document(SilentAgents::AskMachinesExcept(id)).await?;
-            let document = opened.provider.registry_client().read_unsealed(&FOREST)?;
+            let document = opened.provider.registry_client().documents().read_unsealed(&FOREST)?;
             let mut executor = Executor::new(cx, others, document, ExecutionOptions::default());
             lock_out(&mut executor, id, &reading, &PlanSummary::default()).await?;
             Ok(CliCommandResult::new(&(), ""))

@@ -222,7 +222,7 @@ impl MachineOrder for SimulatedOrder<'_> {
         let SimulatedMachines { connection, share } = self.machines;
         connection.upload_keys(&self.ssh_keys).await?;
         let keys: Vec<_> = nodes.iter().map(|id| (id.clone(), key_of(id).public_key().clone())).collect();
-        let document = share.admit(&record.id, &keys)?;
+        let document = share.documents().admit(&record.id, &keys)?;
         let binaries = record.binaries.as_ref().unwrap();
         let new_node = SimulatedNode {
             server_type: document.spec.hetzner.server_type.unwrap_or_else(|| "old".to_owned()),

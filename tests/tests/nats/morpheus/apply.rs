@@ -13,6 +13,7 @@ use crate::common::cli_host::{LocalForestCliFixture, planned_subjects};
 const SPEC: &str = "name: grove\nnodes: 1\nusers: { shop: { publish: ['orders.>'] } }\n";
 
 #[test]
+#[ignore = "needs nats-server: make test"]
 fn apply_creates_a_forest_once_and_removes_a_user_only_with_prune() {
     let cli = LocalForestCliFixture::new();
     let document = || signed::read_document(&cli.state.path().join("morpheus/local"), "grove");

@@ -190,6 +190,7 @@ fn generated_changes_are_refused_or_converge_without_an_unnamed_loss() {
 }
 
 #[test]
+#[ignore = "needs nats-server: make test"]
 fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_adopted() {
     let cli = LocalForestCliFixture::new();
     assert_dry_run_refuses_the_foreseen_streams(&cli);

@@ -25,6 +25,7 @@ fn sample(metrics: &str, metric: &str, label: &str) -> Option<f64> {
 }
 
 #[test]
+#[ignore = "needs nats-server: make test"]
 fn metrics_show_consumer_lag_and_external_clients_and_the_rate_counts_only_clients() {
     let cli = LocalForestCliFixture::new();
     cli.apply_expecting("applied", SPEC, &[]);
@@ -60,6 +61,7 @@ fn metrics_show_consumer_lag_and_external_clients_and_the_rate_counts_only_clien
 }
 
 #[test]
+#[ignore = "needs nats-server: make test"]
 fn notification_urls_stay_secret_and_the_test_command_reports_a_refusal() {
     let cli = LocalForestCliFixture::new();
     let webhook = WebhookReceiver::start(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());

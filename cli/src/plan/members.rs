@@ -6,7 +6,7 @@ use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, Member, MemberState};
-use forest_core::spec::ForestSpec;
+use forest_core::spec::{ForestSpec, MAX_NODES};
 use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 
 use crate::args::nth_node_id;
@@ -72,6 +72,11 @@ impl Target {
     /// Adds `count` members. Those that an earlier command left joining count towards that number.
     pub(crate) fn add_members(&mut self, count: usize) -> Result<(), CliError> {
         self.joining = self.members_in(MemberState::Joining);
+        let size = self.members_in(MemberState::Active).len() + count;
+        if size > usize::from(MAX_NODES) {
+            let message = format!("{size} nodes exceed the limit of {MAX_NODES} for one forest");
+            return Err(CliError::usage(message).with_next("add fewer nodes"));
+        }
         for _ in self.joining.len()..count {
             self.add_member(None)?;
         }

@@ -195,3 +195,10 @@ fn grow_adds_no_node_to_the_survivor_of_a_lost_quorum() {
     let grow = |target: &mut Target, _: &ObservedForest| target.add_members(1);
     assert_eq!(plan_edit(&observed, &grow).unwrap_err().reason, Reason::QuorumLost);
 }
+
+#[test]
+fn grow_refuses_to_pass_the_limit_of_nodes() {
+    let grow = |target: &mut Target, _: &ObservedForest| target.add_members(98);
+    let error = plan_edit(&ModelForest::of(3).observe(), &grow).unwrap_err();
+    assert_eq!(error.message, "101 nodes exceed the limit of 100 for one forest");
+}

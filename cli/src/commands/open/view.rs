@@ -157,7 +157,10 @@ fn find_doubt(page_data: &PageData, now: Timestamp) -> Option<String> {
     if backups.readable.first().is_some_and(|usable| usable.id > *newest_unusable) {
         return None;
     }
-    Some("the newest backup is not usable".to_owned())
+    Some(format!(
+        "the newest backup is not usable; take another with `morpheus backup create {}`",
+        page_data.forest
+    ))
 }
 
 /// Renders a section with its data, or with the reason why there is none.

@@ -282,7 +282,7 @@ impl StatusPage<'_> {
                             }
                         } @else {
                             h1 aria-live="polite" aria-atomic="true" { span { (label) ":" } " " (node_summary) }
-                            p { (self.doubt().unwrap_or(stream_summary)) }
+                            p { @if let Some(doubt) = self.doubt() { (self.messages.render(doubt)) } @else { (stream_summary) } }
                         }
                     }
                 }

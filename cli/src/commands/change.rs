@@ -1,11 +1,15 @@
 //! The path that every change takes: observe, edit the target, plan, show, confirm, execute, report.
 //!
-//! A command opens a [`Change`], edits its target, and runs it. The edits that need this machine's files are in `inputs`.
+//! A command opens a [`Change`], edits its target, and runs it. The edits that need this machine's files are in
+//! `new_forest`, `settings`, `launch_options` and `binaries`.
 
+mod binaries;
 mod flags;
-mod inputs;
+mod launch_options;
 mod losses;
 mod named;
+mod new_forest;
+mod settings;
 mod spec_file;
 mod ssh_keys;
 mod standby;
@@ -48,8 +52,9 @@ use crate::ui::progress::ProgressReporter;
 use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
 
+pub(super) use self::binaries::UpgradeInputs;
 pub(super) use self::flags::outdated_file_advice;
-pub(super) use self::inputs::{NewForestInputs, UpgradeInputs};
+pub(super) use self::new_forest::NewForestInputs;
 pub(super) use self::spec_file::spec_file_advice;
 pub(super) use self::tls_ports::ApplyOutput;
 

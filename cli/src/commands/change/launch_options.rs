@@ -1,0 +1,115 @@
+//! Reads the engine's variables and files on this machine, and makes them the target.
+
+use forest_basics::binary::EngineKind;
+use forest_basics::reason::Reason;
+use forest_core::signed_document::ForestDocument;
+use forest_core::spec::EngineSpec;
+
+use crate::args::EngineEnvAndFileArgs;
+use crate::commands::change::{Change, NewForestInputs};
+use crate::config::UploadGuard;
+use crate::error::CliError;
+use crate::plan::engine_files;
+use crate::record::deployment;
+use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
+
+impl Change<'_> {
+    pub(super) fn set_launch_options(&mut self, inputs: &NewForestInputs<'_>) -> Result<(), CliError> {
+        let guard = self.executor.cx.upload_guard();
+        let mut launch = EngineEnvAndFiles::read(&inputs.launch_options, guard)?;
+        if let Some(lost) = inputs.lost {
+            check_restored_variables(lost, guard)?;
+            launch.values.extend(lost.engine_variables().map(|(name, value)| (name.clone(), value.clone())));
+            if launch.files.is_empty() {
+                launch.files = engine_files::last_good(lost).previous_files;
+                for (path, text) in launch.files.iter() {
+                    guard.check_file(path, text.as_bytes())?;
+                }
+            }
+        }
+
+        // A plant that is resumed without these options keeps the signed ones.
+        let document = &mut self.target.document;
+        if !launch.values.is_empty() {
+            let secrets = launch.values.iter().map(|(name, _)| name.clone()).collect();
+            deployment::set(document, &StoredEngineLaunchOptions { secrets });
+            document.env.extend(launch.values.into_iter().map(|(name, value)| (name, value.into())));
+        }
+        if !launch.files.is_empty() {
+            document.engine_files = launch.files;
+        }
+        Ok(())
+    }
+
+    /// Reads the files that `engine` names and the variables that the forest lacks, and makes them the target.
+    ///
+    /// # Errors
+    /// Fails if one is missing or must not be uploaded, and with `not_supported` if the engine is not NimsForest.
+    pub(crate) fn set_engine_files(&mut self, engine: &EngineSpec) -> Result<(), CliError> {
+        self.warn_of_kept_variables(&engine.env);
+
+        let document = &self.observed.document;
+        let id = &document.forest;
+        let mut env = engine.env.clone();
+        env.retain(|name| !document.has_engine_variable(name));
+
+        if engine.files.is_empty() && !document.engine_files.is_empty() {
+            self.executor
+                .cx
+                .ui
+                .print_info("the spec has no engine.files, so NimsForest keeps its current files");
+        }
+        if env.is_empty() && engine.files.is_empty() {
+            return Ok(());
+        }
+
+        if self.observed.engine_kind() != Some(EngineKind::Nimsforest) {
+            let (problem, next) = match env.first() {
+                Some(name) => (
+                    format!("engine.env: forest {id} has no variable {name}"),
+                    format!("add it with `morpheus env {id} {name}`"),
+                ),
+                None => (
+                    format!("engine.files: forest {id} does not run NimsForest"),
+                    "remove the key".to_owned(),
+                ),
+            };
+            let message = format!("{problem}; nothing was changed");
+            return Err(CliError::new(Reason::NotSupported, message).with_next(next));
+        }
+
+        let args = EngineEnvAndFileArgs { env, env_file: None, files: engine.files.clone() };
+        self.target.set_engine_files(EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?);
+        Ok(())
+    }
+
+    /// Warns about each of the variables `names` that has another value on this machine. The operator may have corrected
+    /// it, or may have an outdated one, so `apply` must neither take it nor ignore it silently.
+    fn warn_of_kept_variables(&mut self, names: &[String]) {
+        let document = &self.observed.document;
+        for (name, stored) in document.engine_variables().filter(|(name, _)| names.contains(name)) {
+            let Ok(Some(local)) = self.executor.cx.upload_guard().read_variable(name) else { continue };
+            if local != *stored {
+                self.target.summary.warnings.push(format!(
+                    "{name} has another value in your environment, and the forest keeps its own; to replace it, run \
+                     `morpheus env {} {name}`",
+                    document.forest
+                ));
+            }
+        }
+    }
+}
+
+/// Checks the variables in the backup of a `lost` forest. Another operator, with other credentials, may have set them.
+fn check_restored_variables(lost: &ForestDocument, guard: UploadGuard<'_>) -> Result<(), CliError> {
+    for (name, value) in lost.variables() {
+        if let Err(error) = guard.check_variable(name, value.expose()) {
+            let next = format!(
+                "the variable comes from the backup, so first create forest {} with `morpheus apply -f FILE`",
+                lost.forest
+            );
+            return Err(error.with_next(next));
+        }
+    }
+    Ok(())
+}

@@ -129,7 +129,8 @@ impl CliParseEarlyExit {
 
         let exit = match self.error.print() {
             Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
-                ui::print_stderr(&format!("error: failed to write to standard output: {err}"), "\n");
+                let message = format!("failed to write to standard output: {err}");
+                ui::print_stderr(ui::Text::labelled("error: ", message), "\n");
                 CliExitCode::Failed
             }
             _ => CliExitCode::Success,

@@ -62,6 +62,8 @@ pub struct CliError {
     pub reason: Reason,
     /// The failure and its cause, without advice. It never contains a secret.
     pub message: String,
+    /// The problem that a diagnosis of the forest has found behind the failure.
+    pub cause: Option<String>,
     pub next: Option<NextStep>,
     /// The missing or damaged file of a `backup_corrupt` error. It ends with the path that the manifest has for it.
     pub damaged_file: Option<String>,
@@ -114,7 +116,7 @@ impl From<ReportedError> for CliError {
         // An unknown code must not look like an agent that is down, whose node a caller may give up.
         let reason = error.reason.known().unwrap_or(Reason::AgentIncompatible);
         let next = error.next.map(NextStep::General);
-        Self { reason, message: error.message, next, damaged_file: error.damaged_file }
+        Self { reason, message: error.message, cause: None, next, damaged_file: error.damaged_file }
             .map_text(sanitize::line)
     }
 }
@@ -136,7 +138,7 @@ impl CliError {
 
     /// Creates an error without a next step.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), next: None, damaged_file: None }
+        Self { reason, message: message.into(), cause: None, next: None, damaged_file: None }
     }
 
     /// Creates an error whose next step is the usual remedy for `reason`.
@@ -261,9 +263,10 @@ impl CliError {
 
     /// Returns the error in the form that is part of a command's result.
     pub fn to_reported(&self) -> ReportedError {
+        let cause = self.cause.as_ref().map(|cause| format!("\ncause: {cause}"));
         ReportedError {
             reason: self.reason.into(),
-            message: self.message.clone(),
+            message: format!("{}{}", self.message, cause.unwrap_or_default()),
             next: self.next_step().map(str::to_owned),
             damaged_file: self.damaged_file.as_deref().map(sanitize::line),
         }

@@ -63,8 +63,6 @@ pub fn main() -> ExitCode {
             let ui = ui::Ui::new(&cli.global, &environment, args);
             if ui.shows_full_lists() {
                 forest_core::streams::show_full_lists();
-            } else {
-                ui::terminal::fit_everything();
             }
             match environment.simulated_system() {
                 Ok(Some(system)) => system.simulate(),

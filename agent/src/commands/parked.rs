@@ -16,8 +16,9 @@ use crate::servers::engine::EngineProperties;
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, request: &ParkedEvents) -> CommandResult {
     let output = perform(settings, request)?;
-    let table = |rows: Vec<_>| render_table(ParkedEvent::TABLE_HEADERS, rows.into_iter());
-    print_output(common, &output, || output.describe(request.action, table));
+    let table = output.table_rows(request.action).map(|rows| render_table(ParkedEvent::TABLE_HEADERS, rows));
+    let lines: Vec<_> = table.into_iter().chain(output.describe(request.action)).collect();
+    print_output(common, &output, || lines.join("\n"));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -74,7 +74,7 @@ impl NatsServerDownloader<'_> {
             match require_usable(&path, &path.display().to_string(), architecture).await {
                 Ok(()) => return Ok(NatsServerDownloadOutcome::Cached(path)),
                 Err(error) => {
-                    self.ui.print_info(&format!("note: ignoring the cached download: {}", error.message));
+                    self.ui.print_note(&format!("ignoring the cached download: {}", error.message));
                 }
             }
         }
@@ -83,9 +83,7 @@ impl NatsServerDownloader<'_> {
             .map_err(|err| download_failure(&err, &not_found))?;
         let url = release.url();
         if self.dry_run {
-            self.ui.print_info(&format!(
-                "note: {not_found}. Without --dry-run, morpheus offers to download {url}"
-            ));
+            self.ui.print_note(&format!("{not_found}. Without --dry-run, morpheus offers to download {url}"));
             return Ok(NatsServerDownloadOutcome::Planned(url.clone()));
         }
         if !self.ui.ask_unless_assume_yes(&format!("{not_found}.\nDownload {url} to {}?", cache.display())) {

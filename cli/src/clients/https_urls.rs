@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::clients::client_endpoints::format_url;
 use crate::transport::probe::NodeProbeResult;
+use crate::ui::Text;
 
 /// The HTTPS URLs of each TLS port, by its name in the spec. They have the host names, or else the nodes' addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
@@ -28,9 +29,9 @@ impl HttpsUrls {
     }
 
     /// Returns one line for each port.
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub(crate) fn lines(&self) -> Text {
         let known = self.0.iter().filter(|(_, urls)| !urls.is_empty());
-        known.map(|(name, urls)| format!("https:    {} ({name})", urls.join(" "))).collect()
+        known.map(|(name, urls)| Text::field("https", format!("{} ({name})", urls.join(" ")))).collect()
     }
 }
 
@@ -77,7 +78,7 @@ ports:
     fn urls_have_the_host_names() {
         let spec = ForestSpec::parse(&format!("{PORTS}clients: {{ hostnames: [a.example.org] }}")).unwrap();
 
-        let lines = HttpsUrls::of(&spec, &[]).lines();
+        let lines = HttpsUrls::of(&spec, &[]).lines().to_strings();
 
         assert_eq!(
             lines,

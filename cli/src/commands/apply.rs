@@ -35,7 +35,7 @@ use crate::plan::settings::{enforces_local_users, require_usable_user_names};
 use crate::plan::summary::ChangeAction;
 use crate::plan::{Operation, Plan, journal};
 use crate::transport::shell_quote;
-use crate::ui::{CommandResult, format_node_list, pluralize};
+use crate::ui::{CommandResult, Text, format_node_list, pluralize};
 
 /// Maximum number of a spec's mistakes that a plan describes.
 const MAX_LISTED_MISTAKES: usize = 10;
@@ -226,10 +226,12 @@ impl ApplyOperation<'_> {
 
         if report.result == ChangeResult::Applied {
             let id = &self.spec.name;
-            report.add_line(&match change.target.is_planting() {
-                true => format!("{id} is ready{}", client_hint(&change.executor).await),
-                false => format!("forest {id} now matches the spec"),
-            });
+            if change.target.is_planting() {
+                report.add_line(format!("{id} is ready"));
+                report.text.push_paragraph(client_hint(&change.executor).await);
+            } else {
+                report.add_line(format!("forest {id} now matches the spec"));
+            }
             self.add_client_advice(&change.observed.document.spec, &mut report);
         }
         if report.has_succeeded() {
@@ -458,9 +460,8 @@ impl ApplyOperation<'_> {
 
         let earlier_users = before.users();
         for name in self.spec.users().into_keys().filter(|name| !earlier_users.contains_key(name)) {
-            report.add_line(&format!(
-                "user:     `morpheus user show {forest} {name}` shows how to connect as {name}"
-            ));
+            let advice = format!("`morpheus user show {forest} {name}` shows how to connect as {name}");
+            report.add_line(Text::field("user", advice));
         }
         if report
             .plan
@@ -468,9 +469,9 @@ impl ApplyOperation<'_> {
             .iter()
             .any(|change| change.subject.starts_with("clients.") && change.subject != "clients.local_users")
         {
-            report.add_line(&format!(
-                "clients:  `morpheus user add {forest} NAME` updates a user's files and tests its URLs"
-            ));
+            let advice =
+                format!("`morpheus user add {forest} NAME` updates a user's files and tests its URLs");
+            report.add_line(Text::field("clients", advice));
         }
     }
 }

@@ -17,8 +17,8 @@ use crate::machines::context::{CliCommandContext, ForestAccess};
 use crate::machines::dispatch::share_of;
 use crate::machines::new_operators::follow_new_operators;
 use crate::sanitize;
-use crate::ui::CommandResult;
 use crate::ui::table::shorten;
+use crate::ui::{CommandResult, Text};
 
 /// The subcommands of `morpheus backup`.
 #[derive(Debug, Subcommand)]
@@ -75,14 +75,14 @@ pub(super) async fn run(command: &BackupCommand, cx: &CliCommandContext<'_>) -> 
 }
 
 /// Returns the lines about the streams that the backup lacks, and one if it may lack others.
-fn omission_lines(backup: &BackupSummary) -> impl Iterator<Item = String> {
+fn omission_lines(backup: &BackupSummary) -> Text {
     let omitted =
         backup.failed.iter().chain(&backup.skipped).map(|stream| sanitize::line(&stream.to_string()));
-    let mut lines = shorten(omitted.map(|stream| format!("warning:  not in the backup: {stream}")));
+    let mut lines = shorten(omitted.map(|stream| Text::warning(format!("not in the backup: {stream}"))));
     if backup.during_restore {
-        lines.push("warning:  the backup was taken while the forest was partly restored".to_owned());
+        lines.push(Text::warning("the backup was taken while the forest was partly restored"));
     }
-    lines.into_iter()
+    Text::from_iter(lines)
 }
 
 /// Returns a command that backs up the forest. A built-in share holds no backups, so it may need a directory.

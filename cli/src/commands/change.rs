@@ -24,7 +24,6 @@ use forest_basics::sanitize;
 use forest_core::keys::OperatorKey;
 use forest_core::registry::Registry;
 use forest_core::signed_document::MemberState;
-use forest_core::streams::DataSafetyReport;
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -50,7 +49,7 @@ use crate::plan::{self, Plan, Target, limits};
 use crate::record::ForestRecord;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::Table;
-use crate::ui::{CliCommandResult, Ui, print_stderr, warnings};
+use crate::ui::{CliCommandResult, Text, Ui, warnings};
 
 pub(super) use self::binaries::UpgradeInputs;
 pub(super) use self::flags::outdated_file_advice;
@@ -101,7 +100,7 @@ pub(super) struct ChangeReport {
     pub(super) error: Option<CliError>,
     /// The output for people.
     #[serde(skip)]
-    pub(super) text: String,
+    pub(super) text: Text,
     #[serde(skip)]
     is_dry_run: bool,
 }
@@ -330,7 +329,7 @@ impl<'a> Change<'a> {
             && self.observed.document.unfinished_operations().next().is_none()
             && let Some(advice) = spec_file_advice(&self.observed.document, &self.executor.document)
         {
-            self.executor.cx.ui.print_info(&format!("note:     {advice}"));
+            self.executor.cx.ui.print_info(Text::note(advice));
         }
 
         report.add_results(self.executor.results.clone());
@@ -368,12 +367,16 @@ impl ChangeReport {
         };
 
         if is_dry_run {
-            report.text.extend(report.plan.machine_details.iter().map(|details| format!("\n\n{details}\n")));
+            if let Some(details) = &report.plan.machine_details {
+                report.text.push_paragraph(details.clone());
+                report.add_line(Text::verbatim(""));
+            }
             if ui.is_verbose() {
-                report.text.extend(report.plan.machine_files().map(|file| format!("\n{file}\n")));
+                let files = report.plan.machine_files().map(|file| Text::verbatim(format!("{file}\n")));
+                report.text.extend(files);
             }
             let verdict = refusal.map(|refusal| format!("this plan would be refused: {refusal}"));
-            report.add_line(&format!("dry run: {}", verdict.as_deref().unwrap_or("nothing was changed")));
+            report.add_line(Text::labelled("dry run: ", verdict.as_deref().unwrap_or("nothing was changed")));
         } else if has_changes {
             report.error = match refusal {
                 Some(refusal) => Some(refusal),
@@ -390,7 +393,7 @@ impl ChangeReport {
     /// Without a terminal, `--yes` is required, except for a change that the command line names and that removes, moves and
     /// restarts nothing. Scripts depend on that for `plant` and `grow`.
     fn confirm(&mut self, source: ChangeSource, ui: &Ui) -> Result<(), CliError> {
-        let text = &std::mem::take(&mut self.text);
+        let text = std::mem::take(&mut self.text);
         let summary = &self.plan;
         let forest = self.forest_id.as_str();
         let is_irreversible = summary.has_any(&[ChangeAction::Remove, ChangeAction::Replace])
@@ -398,7 +401,7 @@ impl ChangeReport {
 
         if ui.can_prompt() && source != ChangeSource::Automatic {
             // The operator must see what they confirm, even with --quiet.
-            print_stderr(&ui.prepare_text(text), "\n");
+            ui.print_message(text);
             if !is_irreversible {
                 if ui.ask_yes_no("apply this plan?") {
                     return Ok(());
@@ -443,16 +446,15 @@ impl ChangeReport {
     }
 
     /// Appends `line` to the text.
-    pub(super) fn add_line(&mut self, line: &str) {
-        let separator = if self.text.is_empty() { "" } else { "\n" };
-        self.text = format!("{}{separator}{line}", self.text);
+    pub(super) fn add_line(&mut self, line: impl Into<Text>) {
+        self.text.push(line);
     }
 
     /// Makes the command fail with `error`, unless it has already failed.
     pub(super) fn fail(&mut self, error: CliError) {
         if self.result == ChangeResult::Unchanged {
             // The text says that the forest is as requested.
-            self.text = self.plan.remarks().join("\n");
+            self.text = self.plan.remarks();
         }
         if self.error.is_none() {
             self.result = ChangeResult::Failed;
@@ -466,21 +468,19 @@ impl ChangeReport {
                 .nodes
                 .iter()
                 .map(|node| vec![node.node_id.to_string(), node.ip.clone(), node.status.to_string()]);
-            self.add_line(&Table::new(&["node", "address", "status"], rows).render());
+            self.add_line(Table::new(&["node", "address", "status"], rows).with_status("status"));
         }
         for crash in &results.crashes {
-            self.add_line(&crash.render(&self.forest_id));
+            self.add_line(crash.render(&self.forest_id));
         }
-        for line in &results.tasks.lines {
-            self.add_line(line);
+        self.add_line(results.tasks.lines.clone());
+        if let Some(report) = &results.data_safety {
+            self.add_line(report.render().trim_start());
         }
-        self.text.extend(results.data_safety.as_ref().map(DataSafetyReport::render));
         for stream in results.emptied_streams.iter().flatten() {
-            self.add_line(&format!("emptied:  {}", sanitize::line(stream)));
+            self.add_line(Text::field("emptied", sanitize::line(stream)));
         }
-        if let Some(cost) = self.cost.as_ref().and_then(MonthlyCost::summary) {
-            self.add_line(&cost);
-        }
+        self.text.extend(self.cost.as_ref().and_then(MonthlyCost::summary));
 
         self.results = results;
     }
@@ -499,7 +499,7 @@ impl ChangeReport {
     }
 
     pub(super) fn into_result(self) -> CliCommandResult {
-        CliCommandResult::new(&self, &self.text).with_error(self.error)
+        CliCommandResult::new(&self, self.text.clone()).with_error(self.error)
     }
 }
 
@@ -531,7 +531,7 @@ pub(super) async fn ensure_key(cx: &CliCommandContext<'_>) -> Result<OperatorKey
     let operator_key::LoadedKey { key, created_in } =
         operator_key::load_or_create(cx.config_path, cx.env).await?;
     if let Some(path) = created_in {
-        cx.ui.print_info(&format!("created an operator key in {}; keep a copy of this file", path.display()));
+        cx.ui.print_info(format!("created an operator key in {}; keep a copy of this file", path.display()));
     }
     Ok(key)
 }

@@ -130,7 +130,7 @@ fn list(path: &Path, env: &EnvironmentVariables) -> CommandResult {
     });
     let output = ConfigListOutput { path: path.display().to_string(), values: outputs.collect() };
     let rows = values.iter().map(|entry| vec![entry.name.clone(), entry.text.clone()]);
-    Ok(CliCommandResult::new(&output, Table::new(&["key", "value"], rows).render()))
+    Ok(CliCommandResult::new(&output, Table::new(&["key", "value"], rows)))
 }
 
 fn set(path: &Path, key: &str, value: Option<&str>, env: &EnvironmentVariables) -> CommandResult {
@@ -193,7 +193,7 @@ pub(super) fn prompt_for_value(key: &str, prompt: &str, alternative: &str) -> Re
     let hides_input = is_secret(key) && stdin().is_terminal();
     let saved_termios = if hides_input { tcgetattr(stdin()).ok() } else { None };
     if stdin().is_terminal() {
-        print_stderr(&format!("{prompt}: "), "");
+        print_stderr(format!("{prompt}: "), "");
     }
     if let Some(original) = &saved_termios {
         let mut without_echo = original.clone();

@@ -24,7 +24,7 @@ use crate::machines::discovery::LocatedForest;
 use crate::sanitize;
 use crate::transport::TunnelUse;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult, reports};
-use crate::ui::{CliCommandResult, CommandResult, Ui};
+use crate::ui::{CliCommandResult, CommandResult, Text, Ui};
 
 const CLIENT_PORT: u16 = 4222;
 /// Maximum wait for the SSH tunnel to accept connections.
@@ -154,10 +154,8 @@ impl ConnectToForestCommandArgs {
             client_url: &url,
             command,
         };
-        let text = format!(
-            "{} accepts clients at {url}\ntry:      nats --server {url} pub hello world",
-            target.node
-        );
+        let mut text = Text::from(format!("{} accepts clients at {url}", target.node));
+        text.push(Text::command("try:      ", format!("nats --server {url} pub hello world")));
         CliCommandResult::new(&output, text)
     }
 }

@@ -34,8 +34,8 @@ use crate::observe::logs::stream_redacted_logs;
 use crate::observe::root_ca::rotation_note;
 use crate::transport::logs::{LogLine, LogQuery};
 use crate::transport::probe::{NodeProbeAddress, NodeProbeError, NodeProbeHttpClient, NodeProbeResult};
-use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
-use crate::ui::{CliCommandResult, CommandResult, pluralize, print_stderr};
+use crate::ui::problems::{render_notes, render_problems};
+use crate::ui::{CliCommandResult, CommandResult, Text, pluralize};
 
 /// Arguments of `morpheus doctor`.
 #[derive(Debug, Args)]
@@ -110,8 +110,8 @@ impl DoctorArgs {
         let mut text = render(&state, &diagnosis, &notes, cx.ui.is_verbose());
         if let Some(path) = &self.bundle {
             write_bundle(path, &diagnosis.problems, &examination).await?;
-            text.push_str(&format!(
-                "\n\nwrote the support bundle to {}; it contains addresses, stream names and user names, so review it \
+            text.push_paragraph(format!(
+                "wrote the support bundle to {}; it contains addresses, stream names and user names, so review it \
                  before sharing",
                 path.display()
             ));
@@ -161,7 +161,7 @@ pub(super) fn render(
     diagnosis: &Diagnosis,
     notes: &[String],
     with_symptoms: bool,
-) -> String {
+) -> Text {
     let verdict = match diagnosis.problems.len() {
         0 if state.is_command_running => format!("a command is running; {}", diagnosis.headline()),
         0 => format!("no problems found on {}", pluralize(state.nodes.len(), "node")),
@@ -173,11 +173,11 @@ pub(super) fn render(
     let backup = BackupHealthReport::combine(state.reports())
         .filter(|backup| !is_damaged && !backup.overdue && backup.last_error.is_none());
 
-    let mut paragraphs = vec![format!("{}: {verdict}", state.forest)];
-    paragraphs.extend(render_problems(&diagnosis.problems, state.now, with_symptoms));
-    paragraphs.push(render_notes(notes, diagnosis));
-    paragraphs.extend(backup.map(|backup| backup.describe_age()));
-    join_paragraphs(paragraphs)
+    let mut text = Text::from(format!("{}: {verdict}", state.forest));
+    text.push_paragraph(render_problems(&diagnosis.problems, state.now, with_symptoms));
+    text.push_paragraph(render_notes(notes, diagnosis));
+    text.push_paragraph(backup.map(|backup| backup.describe_age()).unwrap_or_default());
+    text
 }
 
 /// Returns the states of the nodes that are no faults.
@@ -235,8 +235,7 @@ async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) ->
         Ok(ControlFlow::Continue(()))
     };
     let query = LogQuery { from, follow: false, tail: None };
-    let on_warning = |warning: &str| print_stderr(warning, "\n");
-    if let Err(err) = stream_redacted_logs(forest, nodes, query, &mut on_line, &on_warning).await {
+    if let Err(err) = stream_redacted_logs(forest, nodes, query, &mut on_line).await {
         lines.push(json!({"error": err.to_string()}));
     }
     lines.split_off(lines.len().saturating_sub(MAX_BUNDLE_LOG_LINES))

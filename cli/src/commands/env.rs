@@ -1,6 +1,5 @@
 //! `morpheus env`: lists the names of the environment variables of a forest's engines, and sets or deletes their values.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -19,7 +18,7 @@ use crate::plan::Target;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::task::Task;
 use crate::record::launch_options::read_variables;
-use crate::ui::{CliCommandResult, CommandResult};
+use crate::ui::{CliCommandResult, CommandResult, Text};
 
 /// Arguments of `morpheus env`.
 #[derive(Debug, Args)]
@@ -81,7 +80,7 @@ impl EngineEnvArgs {
         require_same_store_key(document, &changes)?;
 
         let mut passed = Vec::new();
-        let mut advice = BTreeSet::new();
+        let mut advice = Vec::new();
         for (name, variable) in &changes {
             if matches!(variable, EngineVariable::Unset) {
                 summary.changes.push(PlannedChange::of_variable(
@@ -89,23 +88,21 @@ impl EngineEnvArgs {
                     name,
                     "its value is deleted",
                 ));
-                advice.insert(format!(
+                advice.push(Text::from(format!(
                     "running engines keep an unset variable; run `morpheus node restart {id}`"
-                ));
+                )));
                 continue;
             }
 
             summary.changes.push(PlannedChange::upload(name));
             // A secret of the server options reaches the servers in a rollout, and not through their environment.
             if document.server_rollout.uses(name) {
-                advice.insert(
-                    "next: run `morpheus apply -f FILE` to roll the new value out to the server options"
-                        .to_owned(),
-                );
+                let step = "run `morpheus apply -f FILE` to roll the new value out to the server options";
+                advice.push(Text::labelled("next: ", step));
             } else if change.observed.engine_kind() == Some(EngineKind::Nimsforest) {
-                advice.insert(format!(
+                advice.push(Text::from(format!(
                     "NimsForest gets the new values at its next start; run `morpheus node restart {id}`"
-                ));
+                )));
             } else {
                 passed.push(name.clone());
             }
@@ -119,10 +116,10 @@ impl EngineEnvArgs {
         let mut report = change.run().await?;
         let listing = list_variables(&change.executor.document);
         if report.has_succeeded() {
-            report.add_line(&listing.text);
-            for line in &advice {
-                report.add_line(line);
-            }
+            advice.sort_by_key(Text::to_string);
+            advice.dedup();
+            report.add_line(listing.text);
+            report.text.extend(advice);
         }
         Ok(report.with_details(&listing.json))
     }

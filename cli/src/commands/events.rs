@@ -59,7 +59,7 @@ impl EventsArgs {
         forest.require_known_signer()?;
         let document = provider.registry_client().documents().read_unsealed(&forest.record.id);
         if let Err(error) = &document {
-            ui.print_info(&format!("note: the operators' commands are not listed: {error}"));
+            ui.print_note(&format!("the operators' commands are not listed: {error}"));
         }
 
         let targets = &forest.nodes.targets;

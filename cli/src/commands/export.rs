@@ -53,7 +53,7 @@ impl ExportSpecArgs {
         let mut observed = ObservedForest::read(&forest, registry).await?;
         forest.provider.registry_client().keyring.require_unsealed(&observed.document)?;
         if let Some(note) = observed.reading.as_ref().and_then(DocumentReading::staleness_note) {
-            ui.print_info(&format!("note: {note}"));
+            ui.print_note(&note);
         }
 
         members::write_spec(&mut observed.document, &forest.nodes.machines);

@@ -68,7 +68,7 @@ fn with_cause(error: CliError, problems: &[Problem], is_repair: bool) -> CliErro
         return error;
     }
 
-    let error = error.with_note(format!("cause: {}", cause.describe()));
+    let error = CliError { cause: Some(cause.describe()), ..error };
     if is_specific {
         return error;
     }

@@ -22,7 +22,7 @@ use crate::machines::{Provider, unmanaged_forest_error};
 use crate::observe::node_result::NodeResultStatus;
 use crate::record::ForestRecord;
 use crate::ui::table::{Table, or_dash};
-use crate::ui::{CliCommandResult, CommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, Text, pluralize};
 
 /// Default load average per core, in percent, above which a forest counts as highly loaded.
 const DEFAULT_CPU_THRESHOLD: f64 = 80.0;
@@ -104,7 +104,7 @@ impl GrowForestArgs {
 
         if is_managed && cx.ui.can_prompt() && should_add_node(&load, self.max_nodes) {
             load.high_load_remedy = None;
-            cx.ui.print_info(&render_report(&load));
+            cx.ui.print_info(render_report(&load));
             let report = self.add_nodes(provider, id, 1, cx).await?;
             // The node was only offered, so declining it is no failure.
             return Ok(if report.result == ChangeResult::Refused {
@@ -294,7 +294,7 @@ fn decide_auto_grow(
     AutoGrowDecision::blocked_by(&obstacle)
 }
 
-fn render_report(report: &GrowCommandReport) -> String {
+fn render_report(report: &GrowCommandReport) -> Text {
     let rows = report.nodes.iter().map(|node| {
         vec![
             node.node_id.clone(),
@@ -308,21 +308,20 @@ fn render_report(report: &GrowCommandReport) -> String {
     });
     let table = Table::new(&["node", "address", "health", "load %", "mem MB", "clients", ""], rows)
         .with_optional(&["address", "mem MB", "clients"])
-        .render();
+        .with_status("health");
 
-    let mut text = format!(
-        "{table}\n\n{} of {} reachable; {}; average memory {} MB",
+    let mut text = Text::from(table);
+    text.push_paragraph(format!(
+        "{} of {} reachable; {}; average memory {} MB",
         report.reachable_nodes,
         pluralize(report.total_nodes, "node"),
         pluralize(usize::try_from(report.total_connections).unwrap_or(usize::MAX), "client"),
         report.avg_mem_mb,
-    );
-    for reason in &report.reasons {
-        text.push_str(&format!("\n- {reason}"));
-    }
-    text.extend(report.remedy.iter().map(|remedy| format!("\nnext: {remedy}")));
+    ));
+    text.extend(report.reasons.iter().map(|reason| format!("- {reason}")));
+    text.extend(report.remedy.iter().map(|remedy| Text::labelled("next: ", remedy)));
     if let Some(remedy) = &report.high_load_remedy {
-        text.push_str(&format!("\nthe load is high; {remedy}"));
+        text.push(format!("the load is high; {remedy}"));
     }
     text
 }

@@ -3,7 +3,7 @@
 //! clap has only one heading for all subcommands, so the top-level help renders its list by task from the commands'
 //! definitions. clap also wraps examples like prose, after which they could not be pasted.
 
-use crate::ui::wrap::{wrap, wrap_after};
+use crate::ui::wrap::wrap_after;
 
 /// clap's default template, without the text that follows the options.
 const OPTIONS_TEMPLATE: &str = "{before-help}{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}";
@@ -33,16 +33,16 @@ pub(crate) fn with_grouped_help(root: clap::Command, terminal_width: Option<usiz
 
     let root = root.help_template(template);
     match terminal_width {
-        Some(width) => root.term_width(width).mut_subcommands(|command| with_whole_examples(command, width)),
+        Some(width) => root.term_width(width).mut_subcommands(with_whole_examples),
         None => root,
     }
 }
 
 /// Moves the examples of `command` and its subcommands into their templates, which clap does not wrap.
-fn with_whole_examples(command: clap::Command, width: usize) -> clap::Command {
-    let command = command.mut_subcommands(|subcommand| with_whole_examples(subcommand, width));
+fn with_whole_examples(command: clap::Command) -> clap::Command {
+    let command = command.mut_subcommands(with_whole_examples);
     let Some(examples) = command.get_after_help().map(ToString::to_string) else { return command };
-    command.help_template(format!("{OPTIONS_TEMPLATE}\n\n{}", wrap(&examples, width)))
+    command.help_template(format!("{OPTIONS_TEMPLATE}\n\n{examples}"))
 }
 
 #[cfg(test)]

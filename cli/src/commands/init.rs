@@ -16,7 +16,7 @@ use crate::host::environment::OPERATOR_KEY_VARIABLE;
 use crate::machines::context::CliCommandContext;
 use crate::machines::hetzner::share_setup::{ProvisionedShare, provision_share, wait_for_share};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
-use crate::ui::{CliCommandResult, CommandResult};
+use crate::ui::{CliCommandResult, CommandResult, Text};
 
 /// The prompt for the Hetzner Cloud API token, which includes where to create one.
 const TOKEN_PROMPT: &str =
@@ -160,11 +160,10 @@ impl InitConfigArgs {
         write_config(&path, &with_values(&original, &path, &values)?)?;
         wait_for_share(cx).await?;
 
-        let text = format!(
-            "wrote {}; the registry is on the Storage Box {name}\nnext:     run `morpheus config check`, then \
-         `morpheus plant cloud medium --name grove --dry-run`",
-            path.display()
-        );
+        let mut text =
+            Text::from(format!("wrote {}; the registry is on the Storage Box {name}", path.display()));
+        let next = "run `morpheus config check`, then `morpheus plant cloud medium --name grove --dry-run`";
+        text.push(Text::field("next", next));
         let output = ConfigPathOutput { storage_box: Some(name), ..ConfigPathOutput::new(&path) };
         Ok(CliCommandResult::new(&output, text))
     }

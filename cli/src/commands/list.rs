@@ -11,7 +11,7 @@ use crate::machines::listing::{self, ForestListing};
 use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::record::ForestLifecycleStatus;
 use crate::ui::table::{Table, or_dash};
-use crate::ui::{CliCommandResult, CommandResult};
+use crate::ui::{CliCommandResult, CommandResult, Text};
 
 /// The forests in the local and the configured registry.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -40,12 +40,12 @@ pub(super) fn run(cx: &CliCommandContext<'_>) -> CommandResult {
         ]
     });
     let text = match forests.is_empty() {
-        true if problem.is_some() => String::new(),
-        true if !platform::is_linux() => format!("no forests yet; {REMOTE_FOREST_ADVICE}"),
-        true => "no forests yet; create one with `morpheus plant local`".to_owned(),
+        true if problem.is_some() => Text::default(),
+        true if !platform::is_linux() => format!("no forests yet; {REMOTE_FOREST_ADVICE}").into(),
+        true => "no forests yet; create one with `morpheus plant local`".into(),
         false => Table::new(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows)
             .with_optional(&["created", "size", "location", "provider"])
-            .render(),
+            .into(),
     };
 
     let output = ListOutput { forests, error: problem.as_ref().map(CliError::to_reported) };

@@ -10,7 +10,7 @@ use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::observe::logs::stream_redacted_logs;
 use crate::sanitize;
 use crate::transport::logs::{LogLine, LogQuery, parse_since};
-use crate::ui::{CliCommandResult, CommandResult, StdoutState, print_stderr};
+use crate::ui::{CliCommandResult, CommandResult, StdoutState};
 
 /// Arguments of `morpheus logs`.
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ impl LogsArgs {
             Some(name) => vec![forest.target(&forest.record.node_name(name)?)?.node],
             None => {
                 for absent in &forest.nodes.absent {
-                    cx.ui.print_info(&format!("{}: {}", absent.node_id, absent.error));
+                    cx.ui.print_info(format!("{}: {}", absent.node_id, absent.error));
                 }
                 forest.nodes.targets.iter().map(|target| target.node.clone()).collect()
             }
@@ -59,8 +59,7 @@ impl LogsArgs {
             }
         };
         let query = LogQuery { from, follow: self.follow, tail: self.tail };
-        stream_redacted_logs(&forest, nodes, query, &mut on_line, &|warning| print_stderr(warning, "\n"))
-            .await?;
+        stream_redacted_logs(&forest, nodes, query, &mut on_line).await?;
         Ok(CliCommandResult::streamed())
     }
 }

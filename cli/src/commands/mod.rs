@@ -164,7 +164,7 @@ pub(crate) async fn run(
 ) -> CommandResult {
     let config_path = cli.global.config.as_deref();
     if let Some(warning) = ignored_sections_warning(config_path, env) {
-        ui.print_info(&warning);
+        ui.print_info(warning);
     }
 
     let cx = CliCommandContext { config_path, env, ui, lock, ssh: SshConnections::default() };

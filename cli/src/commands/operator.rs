@@ -16,6 +16,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use self::recover::Recovery;
+use super::backup::create_command;
 use super::change::{ensure_key, move_unavailable_share, spec_file_advice};
 use crate::clients::ingress::refresh_client_contexts;
 use crate::commands::change::ChangeReport;
@@ -34,7 +35,7 @@ use crate::observe::signed_document::SilentAgents;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::Task;
 use crate::share::registry_client::takeover::mark_roots_exposed;
-use crate::ui::{CliCommandResult, CommandResult};
+use crate::ui::{CliCommandResult, CommandResult, Text};
 
 /// Arguments of `morpheus auth operator`.
 #[derive(Debug, Args)]
@@ -268,9 +269,8 @@ impl ForestOperatorCommand {
 
         let forest = opened.locate().await;
         if let Self::List { .. } = self {
-            return Ok(
-                OperatorListOutput::new(&forest.read_document_for_display(cx.ui).await?).into_result(&[], cx)
-            );
+            return Ok(OperatorListOutput::new(&forest.read_document_for_display(cx.ui).await?)
+                .into_result(Text::default(), cx));
         }
 
         let mut recovery = None;
@@ -325,7 +325,7 @@ impl ForestOperatorCommand {
                 let previous = executor.document.clone();
                 self.sign(&mut executor, &report.plan).await?;
                 if let Some(advice) = spec_file_advice(&previous, &executor.document) {
-                    cx.ui.print_info(&format!("note:     {advice}"));
+                    cx.ui.print_info(Text::note(advice));
                 }
 
                 let progress = &mut cx.ui.progress();
@@ -393,31 +393,33 @@ impl ForestOperatorCommand {
         cx: &CliCommandContext<'_>,
     ) -> CliCommandResult {
         let mut output = OperatorListOutput::new(document);
-        let mut lines = Vec::new();
+        let mut steps = Vec::new();
         if self.changes_keys() && !has_pinned_all {
-            lines.push(format!(
-                "next:     run as root on each node that morpheus did not update: {}",
+            steps.push(format!(
+                "run as root on each node that morpheus did not update: {}",
                 output.pin_command
             ));
         }
 
         match self {
-            Self::Add { .. } => lines.push(format!(
-                "next:     the new operator runs `morpheus auth operator trust FILE KEY` with the spec file and this machine's key\n\
-                 next:     run `{}`, because they cannot read earlier backups",
-                super::backup::create_command(document)
-            )),
-            Self::Remove { .. } => {
-                output.exposed = exposure::list(document, FormerInsider::Operator);
-                lines.push(exposure::render("the former operator", &output.exposed));
-            }
-            Self::Recover { forest, from_scratch: false, .. } => lines.push(format!(
-                "next:     a new root CA is prepared; continue its rotation with `morpheus auth rotate {forest} --ca`"
+            Self::Add { .. } => steps.extend([
+                "the new operator runs `morpheus auth operator trust FILE KEY` with the spec file and this machine's key"
+                    .to_owned(),
+                format!("run `{}`, because they cannot read earlier backups", create_command(document)),
+            ]),
+            Self::Recover { forest, from_scratch: false, .. } => steps.push(format!(
+                "a new root CA is prepared; continue its rotation with `morpheus auth rotate {forest} --ca`"
             )),
             _ => {}
         }
 
-        output.into_result(&lines, cx)
+        let mut lines: Text = steps.iter().map(|step| Text::field("next", step)).collect();
+        if let Self::Remove { .. } = self {
+            output.exposed = exposure::list(document, FormerInsider::Operator);
+            lines.push(exposure::render("the former operator", &output.exposed));
+        }
+
+        output.into_result(lines, cx)
     }
 }
 
@@ -470,15 +472,15 @@ impl OperatorListOutput {
     }
 
     /// Returns the result, whose text ends with `lines`.
-    fn into_result(self, lines: &[String], cx: &CliCommandContext<'_>) -> CliCommandResult {
+    fn into_result(self, lines: Text, cx: &CliCommandContext<'_>) -> CliCommandResult {
         // The keys of a local forest can be listed without a valid configuration.
         let own_key =
             operator_key::load(cx.config_path, cx.env).ok().flatten().map(|key| key.public_key().to_string());
         let mark = |key: &String| if own_key.as_ref() == Some(key) { " (this machine)" } else { "" };
-        let mut text: String =
-            self.keys.iter().flat_map(|key| ["operator: ", key, mark(key), "\n"]).collect();
-        text.push_str(&format!("version:  {}", self.counter));
-        text.extend(lines.iter().flat_map(|line| ["\n", line]));
+        let mut text: Text =
+            self.keys.iter().map(|key| Text::field("operator", format!("{key}{}", mark(key)))).collect();
+        text.push(Text::field("version", self.counter));
+        text.push(lines);
         CliCommandResult::new(&self, text)
     }
 }

@@ -6,7 +6,7 @@ use forest_core::rpc::ParkedEvents;
 
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::ui::table::Table;
-use crate::ui::{CliCommandResult, CommandResult};
+use crate::ui::{CliCommandResult, CommandResult, Text};
 
 /// The subcommands of `morpheus parked`.
 #[derive(Debug, Subcommand)]
@@ -69,10 +69,12 @@ impl ParkedCommand {
 
         let request = ParkedEvents { action, ids: selection.ids.clone() };
         let output = forest.call(&node, request, &mut cx.ui.progress()).await?;
-        let table = |rows: Vec<[String; 4]>| {
-            Table::new(&ParkedEvent::TABLE_HEADERS, rows.into_iter().map(Vec::from)).render()
-        };
-        let result = CliCommandResult::new(&output, output.describe(action, table));
+        let mut text = Text::default();
+        if let Some(rows) = output.table_rows(action) {
+            text.push(Table::new(&ParkedEvent::TABLE_HEADERS, rows.map(Vec::from)));
+        }
+        text.extend(output.describe(action));
+        let result = CliCommandResult::new(&output, text);
         Ok(if action == ParkedAction::Show { result.verbatim() } else { result })
     }
 }

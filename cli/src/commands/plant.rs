@@ -21,7 +21,7 @@ use crate::machines::local::REMOTE_FOREST_ADVICE;
 use crate::machines::ssh::share::built_in_forests;
 use crate::machines::{dispatch, listing, name_generator};
 use crate::transport::probe::client_urls;
-use crate::ui::CommandResult;
+use crate::ui::{CommandResult, Text};
 
 /// A positional argument of `plant`: a target, a size or an SSH destination.
 #[derive(Debug, Clone, PartialEq, Eq, ValueEnum)]
@@ -202,7 +202,8 @@ pub(super) async fn run(args: &PlantForestArgs, cx: &CliCommandContext<'_>) -> C
 
     let mut report = change.run().await?;
     if report.result == ChangeResult::Applied {
-        report.text = format!("{forest} is ready\n{}{}", report.text, client_hint(&change.executor).await);
+        report.text = Text::from_iter([format!("{forest} is ready").into(), report.text]);
+        report.text.push_paragraph(client_hint(&change.executor).await);
     }
     Ok(report.into_result())
 }
@@ -259,23 +260,25 @@ fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
     }
 }
 
-/// Returns how to connect to the forest, after an empty line. Only local nodes accept clients without a tunnel.
-pub(super) async fn client_hint(executor: &Executor<'_>) -> String {
+/// Returns how to connect to the forest. Only local nodes accept clients without a tunnel.
+pub(super) async fn client_hint(executor: &Executor<'_>) -> Text {
     let Executor { forest, document, .. } = executor;
     let id = &forest.record.id;
+    let health = Text::command("health:   ", format!("morpheus status {id}"));
     if let Some(command) = required_login_command(&document.spec) {
-        return format!("\n\nclients:  {command}\nhealth:   morpheus status {id}");
+        return Text::from_iter([Text::command("clients:  ", command), health]);
     }
 
     let mut local = forest.nodes.targets.clone();
     local.retain(|target| target.ip.is_loopback());
     let urls = client_urls(&forest.provider.http().probe_all(&local).await);
-    match urls.first() {
-        None => format!("\n\nclients:  morpheus connect {id}\nhealth:   morpheus status {id}"),
-        Some(first) => {
-            format!("\n\nclients:  {}\ntry:      nats --server {first} pub hello world", urls.join(","))
-        }
-    }
+    Text::from_iter(match urls.first() {
+        None => [Text::command("clients:  ", format!("morpheus connect {id}")), health],
+        Some(first) => [
+            Text::field("clients", urls.join(",")),
+            Text::command("try:      ", format!("nats --server {first} pub hello world")),
+        ],
+    })
 }
 
 impl PlantForestArgs {

@@ -36,10 +36,11 @@ impl PromoteStandbyNodeArgs {
         let mut report = change.run().await?;
         let switchover = change.executor.results.tasks.switchover;
         if report.has_succeeded() {
-            report.text = match switchover.as_ref().and_then(|switchover| switchover.seconds) {
+            let outcome = match switchover.as_ref().and_then(|switchover| switchover.seconds) {
                 Some(seconds) => format!("NimsForest now runs on {node}; the switchover took {seconds:.1} s"),
                 None => format!("NimsForest already runs on {node}"),
             };
+            report.text = outcome.into();
         }
         Ok(report.with_details(&switchover))
     }

@@ -25,7 +25,7 @@ use crate::observe::node_result::NodeResultStatus;
 use crate::observe::state::ObservedForest;
 use crate::plan::ResumedWork;
 use crate::plan::majority::plan_fork_resolution;
-use crate::ui::CommandResult;
+use crate::ui::{CommandResult, Text};
 
 /// Arguments of `morpheus node repair`.
 #[derive(Debug, Args)]
@@ -127,7 +127,7 @@ impl RepairForestArgs {
         // What a power failure has done to the consumers shows only once the nodes run again.
         let gaps = if may_continue && !was_working { change.readable_gaps().await } else { Vec::new() };
         if may_continue && (has_unfinished || !gaps.is_empty()) {
-            cx.ui.print_info(&std::mem::take(&mut report.text));
+            cx.ui.print_info(std::mem::take(&mut report.text));
             let second = async {
                 change = Change::open(provider, &record.id, cx, options).await?;
                 change.repair().await?;
@@ -172,10 +172,10 @@ impl RepairForestArgs {
         }
 
         if report.has_succeeded() {
-            report.add_line(&format!("repair of {} finished: all nodes are running", record.id));
+            report.add_line(format!("repair of {} finished: all nodes are running", record.id));
             if !self.lost.is_empty() {
                 let grow = advise_growth(provider, &record.id, self.lost.len());
-                report.add_line(&format!("next: to replace the lost nodes, {grow}"));
+                report.add_line(Text::labelled("next: ", format!("to replace the lost nodes, {grow}")));
             }
         }
         Ok(report)
@@ -205,11 +205,11 @@ async fn complete_interest_replicas(
     }
 
     // A loss that the operator has accepted for a node must not approve one here, so this plan gets no flags.
-    cx.ui.print_info(&std::mem::take(&mut report.text));
+    cx.ui.print_info(std::mem::take(&mut report.text));
     let change = Change::open(forest.provider, &forest.record.id, cx, ExecutionOptions::default()).await?;
     let rebuild = repair_replicas(change, &mut comparison).await?;
     report.plan.changes.extend(rebuild.plan.changes);
-    report.add_line(&rebuild.text);
+    report.add_line(rebuild.text);
     rebuild.error.map_or(Ok(()), Err)
 }
 

@@ -37,7 +37,7 @@ use crate::plan::client_effects::ClientEffects;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::{Task, describe_lockout};
 use crate::record::node_lookup::node_name_in;
-use crate::ui::CommandResult;
+use crate::ui::{CommandResult, Text};
 
 /// Arguments of `morpheus auth revoke`.
 #[derive(Debug, Args)]
@@ -91,7 +91,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     if report.is_approved() {
         match lock_out(&mut executor, node, &reading, &report.plan).await {
             Ok(()) => report
-                .add_line(&format!("{node} is revoked, and every member of forest {id} has confirmed it")),
+                .add_line(format!("{node} is revoked, and every member of forest {id} has confirmed it")),
             Err(error) => report.fail(unfinished_error(error, node, cx)),
         }
         refresh_client_contexts(provider, id, cx.env, cx.ui).await;
@@ -100,9 +100,9 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     }
 
     let exposed = exposure::list(&executor.document, FormerInsider::Node(node));
-    report.add_line(&exposure::render(node.as_str(), &exposed));
+    report.add_line(exposure::render(node.as_str(), &exposed));
 
-    let mut next_steps = executor.results.tasks.lines.clone();
+    let mut next_steps = executor.results.tasks.lines.to_strings();
     if report.has_succeeded() && safety.accept_data_loss {
         next_steps.extend(advise_on_losses(&executor, began_at).await);
     }
@@ -113,7 +113,7 @@ pub(super) async fn run(args: &RevokeNodeArgs, cx: &CliCommandContext<'_>) -> Co
     ));
     next_steps.extend(spec_file_advice(&previous_document, &executor.document));
     for step in &next_steps {
-        report.add_line(&format!("next:     {step}"));
+        report.add_line(Text::field("next", step));
     }
 
     if report.has_succeeded() && cx.ui.can_prompt() {
@@ -264,8 +264,10 @@ async fn offer_root_rotation(args: &RevokeNodeArgs, report: &mut ChangeReport, c
     }
     let rotate = RotateSecretsArgs { ca: true, ..RotateSecretsArgs::default() };
     let result = cx.with_forest(&args.forest, ForestAccess::Manage, |forest| rotate.run(forest, cx)).await;
-    report.add_line(&match result.and_then(|result| result.error.map_or(Ok(result.text), Err)) {
-        Ok(text) => format!("ran `morpheus auth rotate {} --ca`:\n{text}", args.forest),
-        Err(error) => format!("warning:  the root CA was not rotated: {error}"),
+    report.add_line(match result.and_then(|result| result.error.map_or(Ok(result.text), Err)) {
+        Ok(text) => {
+            Text::from_iter([format!("ran `morpheus auth rotate {} --ca`:", args.forest).into(), text])
+        }
+        Err(error) => Text::warning(format!("the root CA was not rotated: {error}")),
     });
 }

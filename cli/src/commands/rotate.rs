@@ -15,7 +15,7 @@ use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Target, journal};
 use crate::share::registry_client::takeover::prepare_next_root;
-use crate::ui::CommandResult;
+use crate::ui::{CommandResult, Text};
 
 /// Arguments of `morpheus auth rotate`.
 #[derive(Debug, Default, Args)]
@@ -100,12 +100,13 @@ async fn prepare_ca(mut change: Change<'_>) -> CommandResult {
     }
 
     let bundle = write_ca_bundle(&change.executor)?;
-    report.text = format!(
-        "{outcome}; the servers still use the current CA\n\
-         bundle:   {} (both CAs; other operators get it with `morpheus user show {forest} USER`)\n\
-         next:     give the bundle to every external client and restart the client, then run \
-         `morpheus auth rotate {forest} --switch-ca`",
-        bundle.ca_file
+    let contents = format!("both CAs; other operators get it with `morpheus user show {forest} USER`");
+    let next = format!(
+        "give the bundle to every external client and restart the client, then run \
+         `morpheus auth rotate {forest} --switch-ca`"
     );
+    report.text = format!("{outcome}; the servers still use the current CA").into();
+    report.add_line(Text::field("bundle", format!("{} ({contents})", bundle.ca_file)));
+    report.add_line(Text::field("next", next));
     Ok(report.with_details(&bundle))
 }

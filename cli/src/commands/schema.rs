@@ -203,7 +203,7 @@ pub(super) fn run(args: &SchemaArgs) -> CommandResult {
     let rows = all_schemas().map(|named| vec![named.name.to_owned(), named.title.to_owned()]);
     Ok(CliCommandResult::new(
         &SchemaListOutput { schemas: all_schemas().collect() },
-        Table::new(&["name", "describes"], rows).render(),
+        Table::new(&["name", "describes"], rows),
     ))
 }
 

@@ -47,7 +47,7 @@ impl NodeShellArgs {
         };
 
         if has_terminal && arguments.is_empty() {
-            cx.ui.print_info(&format!("opening a shell for {node}; type exit to leave it"));
+            cx.ui.print_info(format!("opening a shell for {node}; type exit to leave it"));
         }
         let interrupted = cx.ui.interrupt_signal()?;
         let mut child = command.stdin(Stdio::inherit()).spawn().map_err(to_error)?;

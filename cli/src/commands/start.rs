@@ -62,7 +62,8 @@ impl StartForestArgs {
         }
 
         if report.error.is_none() && !self.safety.dry_run {
-            report.add_line(&format!("{id} is running{}", client_hint(&change.executor).await));
+            report.add_line(format!("{id} is running"));
+            report.text.push_paragraph(client_hint(&change.executor).await);
         }
         Ok(report.into_result())
     }

@@ -26,9 +26,9 @@ use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::shutdown::ForestShutdown;
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
-use crate::ui::problems::{join_paragraphs, render_notes, render_problems};
+use crate::ui::problems::{render_notes, render_problems};
 use crate::ui::table::{Table, or_dash};
-use crate::ui::{CliCommandResult, CommandResult, StdoutState, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, StdoutState, Text, pluralize};
 
 /// Arguments of `morpheus status`.
 #[derive(Debug, Args)]
@@ -74,7 +74,7 @@ impl StatusArgs {
             let mut result = show().await?;
             if result.error.is_some() {
                 let seconds = timeout.as_secs();
-                cx.ui.print_info(&format!("waiting up to {seconds} s for {forest} to become healthy"));
+                cx.ui.print_info(format!("waiting up to {seconds} s for {forest} to become healthy"));
             }
             while result.error.is_some() && poller.pause().await {
                 result = show().await?;
@@ -154,21 +154,23 @@ pub(super) struct StatusView<'a> {
 
 impl StatusView<'_> {
     /// Returns the text. Unless it `is_verbose`, it lacks the symptoms, and the facts that never need attention.
-    pub(super) fn render(&self, mut notes: Vec<String>, is_verbose: bool) -> String {
+    pub(super) fn render(&self, mut notes: Vec<String>, is_verbose: bool) -> Text {
         let Self { state, diagnosis, report, probes } = *self;
         let name = state.forest;
         let verdict = match diagnosis.problems.len() {
             0 => diagnosis.status.as_str().to_owned(),
             count => pluralize(count, "problem"),
         };
-        let overview = format!("{name}: {verdict}\n{}\n{}", diagnosis.headline(), self.render_nodes());
+        let mut text = Text::status(name, verdict);
+        text.push(diagnosis.headline());
+        text.push(self.render_nodes());
 
-        let mut facts = vec![connection_summary(state), sync::summary(probes, is_verbose)];
+        let mut facts = vec![connection_summary(state).map(Text::from), sync::summary(probes, is_verbose)];
         if is_verbose {
             let share_host = report.share.host.as_ref().map(|node| state.hosts.label(node.as_str()));
             facts.extend([
-                encryption_summary(state),
-                share_host.map(|host| format!("share: built in, kept by {host}")),
+                encryption_summary(state).map(Text::from),
+                share_host.map(|host| Text::labelled("share: ", format!("built in, kept by {host}"))),
             ]);
         }
 
@@ -182,16 +184,16 @@ impl StatusView<'_> {
             .notices
             .retain(|notice| last_failure.is_none_or(|failure| failure.message != notice.message));
 
-        let mut paragraphs = vec![overview];
-        paragraphs.extend(application.map(|application| application::render(application, state.now)));
-        paragraphs.extend(render_problems(&diagnosis.problems, state.now, is_verbose));
-        paragraphs.push(render_notes(&notes, &remaining));
-        paragraphs
-            .push(facts.into_iter().flatten().chain(self.client_lines()).collect::<Vec<_>>().join("\n"));
-        join_paragraphs(paragraphs)
+        if let Some(application) = application {
+            text.push_paragraph(application::render(application, state.now));
+        }
+        text.push_paragraph(render_problems(&diagnosis.problems, state.now, is_verbose));
+        text.push_paragraph(render_notes(&notes, &remaining));
+        text.push_paragraph(facts.into_iter().flatten().chain([self.client_lines()]).collect::<Text>());
+        text
     }
 
-    fn render_nodes(&self) -> String {
+    fn render_nodes(&self) -> Table {
         let has_roles = self.state.reports().any(|report| report.role != NimsforestRole::None);
         let has_hosts = self.report.nodes.iter().any(|entry| entry.host.is_some());
 
@@ -228,16 +230,16 @@ impl StatusView<'_> {
             row.push(health.to_owned());
             row
         });
-        Table::new(&header, rows).with_optional(&["version", "address", "host"]).render()
+        Table::new(&header, rows).with_optional(&["version", "address", "host"]).with_status("health")
     }
 
     /// Returns the lines that say where clients connect.
-    fn client_lines(&self) -> Vec<String> {
-        let local = match self.report.client_urls.as_slice() {
+    fn client_lines(&self) -> Text {
+        let local = |label| match self.report.client_urls.as_slice() {
             [] if self.state.nodes.iter().all(|node| self.state.is_down(node)) => None,
             [] if self.state.provider.is_none() => None,
-            [] => Some(format!("morpheus connect {}", self.state.forest)),
-            urls => Some(urls.join(",")),
+            [] => Some(Text::command(label, format!("morpheus connect {}", self.state.forest))),
+            urls => Some(Text::labelled(label, urls.join(","))),
         };
 
         let document = self.state.document;
@@ -246,41 +248,39 @@ impl StatusView<'_> {
         let external = endpoints.map(|endpoints| endpoints.nats_urls().join(","));
 
         let mut lines = label_client_access(document.map(|document| &document.spec), external, local);
-        lines.extend(self.report.https_urls.lines());
+        lines.push(self.report.https_urls.lines());
         if !self.report.load_balancer.is_empty() {
             let addresses: Vec<_> = self.report.load_balancer.iter().map(ToString::to_string).collect();
-            lines.push(format!("balancer: {}", addresses.join(" ")));
+            lines.push(Text::field("balancer", addresses.join(" ")));
         }
         lines
     }
 }
 
-/// Labels the ways into the forest of `spec`. `external` has the URLs at which users log in. `local` has the URLs or the
-/// command that lead into the default account without a login.
+/// Labels the ways into the forest of `spec`. `external` has the URLs at which users log in. `local` puts a label
+/// before the URLs or the command that lead into the default account without a login.
 fn label_client_access(
     spec: Option<&ForestSpec>,
     external: Option<String>,
-    local: Option<String>,
-) -> Vec<String> {
-    let login_command = spec.and_then(required_login_command);
-    match (external, local) {
-        (Some(external), Some(local)) if login_command.is_none() => {
-            vec![format!("clients:  {external}"), format!("local:    {local}")]
+    local: impl Fn(&'static str) -> Option<Text>,
+) -> Text {
+    match (external, spec.and_then(required_login_command)) {
+        (Some(external), None) => {
+            [Text::field("clients", external)].into_iter().chain(local("local:    ")).collect()
         }
-        (Some(external), _) => vec![format!("clients:  {external}")],
-        (None, Some(local)) => vec![format!("clients:  {}", login_command.unwrap_or(local))],
-        (None, None) => Vec::new(),
+        (Some(external), Some(_)) => Text::field("clients", external),
+        (None, login) => match local("clients:  ") {
+            Some(line) => login.map_or(line, |login| Text::command("clients:  ", login)),
+            None => Text::default(),
+        },
     }
 }
 
 fn render_shutdown(report: &StatusReport, shutdown: ForestShutdown) -> CliCommandResult {
     let label = shutdown.label();
     let rows = report.nodes.iter().map(|node| vec![node.node_id.clone(), node.ip.clone(), label.to_owned()]);
-    let text = format!(
-        "{}: {label}\n{}",
-        report.forest_id,
-        Table::new(&["node", "address", "health"], rows).render()
-    );
+    let mut text = Text::status(report.forest_id.as_str(), label);
+    text.push(Table::new(&["node", "address", "health"], rows));
     CliCommandResult::new(report, text).with_error(Some(shutdown.to_error(&report.forest_id)))
 }
 
@@ -337,8 +337,8 @@ mod tests {
     fn footer_leads_with_the_urls_of_applications_and_never_into_an_unused_account() {
         let footer = |keys: &str, external: Option<&str>| {
             let spec = ForestSpec::parse(&format!("name: grove\n{keys}")).unwrap();
-            let tunnel = "morpheus connect grove".to_owned();
-            label_client_access(Some(&spec), external.map(str::to_owned), Some(tunnel))
+            let tunnel = |label| Some(Text::command(label, "morpheus connect grove"));
+            label_client_access(Some(&spec), external.map(str::to_owned), tunnel).to_strings()
         };
         let url = Some("tls://a:4224");
 

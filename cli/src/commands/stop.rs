@@ -41,7 +41,7 @@ impl StopForestArgs {
         let mut report = change.run().await?;
         if report.has_succeeded() {
             let state = if was_stopped { "already stopped" } else { "stopped, and its files are kept" };
-            report.text = format!("{id} is {state}; start it with `morpheus node start {id}`");
+            report.text = format!("{id} is {state}; start it with `morpheus node start {id}`").into();
         }
         Ok(report.into_result())
     }

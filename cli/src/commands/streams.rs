@@ -18,7 +18,7 @@ use crate::observe::streams::stream_inventory;
 use crate::sanitize;
 use crate::ui::problems::render_problems;
 use crate::ui::table::Table;
-use crate::ui::{CliCommandResult, CommandResult};
+use crate::ui::{CliCommandResult, CommandResult, Text};
 
 /// The columns that a narrow terminal does without, the least important first.
 const OPTIONAL_STREAM_COLUMNS: [&str; 6] =
@@ -66,7 +66,7 @@ impl ListStreamsArgs {
             with_consumers: self.consumers,
         };
         let mut sections = view.render();
-        sections.extend(render_problems(&problems, Timestamp::now(), cx.ui.is_verbose()));
+        sections.push_paragraph(render_problems(&problems, Timestamp::now(), cx.ui.is_verbose()));
 
         // A script must not mistake a partial list for all streams.
         let forest = &self.forest;
@@ -78,7 +78,7 @@ impl ListStreamsArgs {
             None
         };
         let output = StreamsOutput { forest_id: forest, findings: &problems, inventory: &inventory };
-        Ok(CliCommandResult::new(&output, sections.join("\n\n")).with_error(problem))
+        Ok(CliCommandResult::new(&output, sections).with_error(problem))
     }
 }
 
@@ -92,13 +92,13 @@ struct StreamListView<'a> {
 
 impl StreamListView<'_> {
     /// Returns the paragraphs of the text.
-    fn render(&self) -> Vec<String> {
+    fn render(&self) -> Text {
         let Self { forest, inventory, health, with_consumers } = *self;
-        let mut sections = Vec::new();
+        let mut sections = Text::default();
         if !inventory.streams.is_empty() {
             let rows = inventory.streams.iter().map(|stream| with_problem(stream.table_row(), health));
             let table = Table::new(&InventoryStream::TABLE_HEADERS, rows);
-            sections.push(table.with_optional(&OPTIONAL_STREAM_COLUMNS).render());
+            sections.push(table.with_optional(&OPTIONAL_STREAM_COLUMNS));
         } else if inventory.completeness != InventoryCompleteness::Unknown {
             sections.push(format!("{forest} has no streams"));
         }
@@ -109,11 +109,11 @@ impl StreamListView<'_> {
         let consumers: Vec<_> = consumers.collect();
         if with_consumers && !consumers.is_empty() {
             let table = Table::new(&InventoryConsumer::TABLE_HEADERS, consumers);
-            sections.push(table.with_optional(&OPTIONAL_CONSUMER_COLUMNS).render());
+            sections.push_paragraph(table.with_optional(&OPTIONAL_CONSUMER_COLUMNS));
         }
 
         if let Some(gaps) = inventory.describe_gaps() {
-            sections.push(format!("incomplete: {}", sanitize::line(&gaps)));
+            sections.push_paragraph(Text::labelled("incomplete: ", sanitize::line(&gaps)));
         }
         sections
     }
@@ -179,6 +179,6 @@ mod tests {
         let view =
             StreamListView { forest: "grove", inventory: &inventory, health: None, with_consumers: true };
 
-        assert_terminals_match_golden_file("stream-list", || view.render().join("\n\n"));
+        assert_terminals_match_golden_file("stream-list", &view.render());
     }
 }

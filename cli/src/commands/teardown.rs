@@ -70,7 +70,7 @@ impl TeardownArgs {
         report.cost = provider.services.cost().await;
         report.add_results(results);
         match result {
-            Ok(()) => report.add_line(&format!("{id} has been torn down")),
+            Ok(()) => report.add_line(format!("{id} has been torn down")),
             Err(error) => report.fail(error),
         }
         kept.describe(id, &mut report);
@@ -211,10 +211,10 @@ impl KeptForRestore {
 
     fn describe(&self, id: &ForestId, report: &mut ChangeReport) {
         if let Some(path) = &self.backups {
-            report.add_line(&format!("its backups stay in {path}; see `morpheus backup list {id}`"));
+            report.add_line(format!("its backups stay in {path}; see `morpheus backup list {id}`"));
         }
         if let Some(url) = &self.bucket {
-            report.add_line(&format!(
+            report.add_line(format!(
                 "its bucket is unchanged; pass the spec file to `backup list`, or set the bucket's AWS_* variables and \
                  run `morpheus backup list {id} --from {url}`"
             ));

@@ -69,7 +69,7 @@ impl UpgradeArgs {
             // An agent that is found through PATH may belong to an older installation.
             let path =
                 search_binary("forest-agent", change.node_architecture()?, &EnvironmentVariables::default())?;
-            cx.ui.print_info(&format!("the new agent is {}", path.display()));
+            cx.ui.print_info(format!("the new agent is {}", path.display()));
             agent = Some(path);
         }
 

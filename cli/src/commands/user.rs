@@ -42,7 +42,7 @@ use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::plan::settings::require_usable_user_names;
 use crate::plan::{Operation, journal};
 use crate::ui::table::Table;
-use crate::ui::{CliCommandResult, CommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, Text, pluralize};
 
 /// Arguments of `morpheus user`.
 #[derive(Debug, Subcommand)]
@@ -352,10 +352,10 @@ impl UserAddArgs {
             format!("{name} can connect to {id} as an external client")
         };
 
-        let mut lines = vec![headline, render_details(&details)];
+        let mut lines = Text::from_iter([headline.into(), render_details(&details)]);
         if login.is_some() {
             let urls = pluralize(endpoints.nats_urls().len(), "URL");
-            lines.push(format!("tested:   logged in at {} of {urls}", tested_servers.len()));
+            lines.push(Text::field("tested", format!("logged in at {} of {urls}", tested_servers.len())));
         }
         let example = match user.spec {
             UserSpec { unrestricted: true, .. } => "pub hello world",
@@ -363,46 +363,45 @@ impl UserAddArgs {
             _ => "rtt",
         };
         if let Some(context) = &context {
-            lines.push(format!("try:      nats --context {context} {example}"));
+            lines.push(Text::command("try:      ", format!("nats --context {context} {example}")));
         }
         lines.push(code_hint(id, name));
 
         let output = UserAddOutput { details, tested_servers, context };
-        Ok(report.with_output(
-            CliCommandResult::new(&output, lines.join("\n")).with_error(test.error(id, &clients)),
-        ))
+        Ok(report.with_output(CliCommandResult::new(&output, lines).with_error(test.error(id, &clients))))
     }
 }
 
 /// Renders how a user connects and what it may do, with the warnings.
-fn render_details(details: &UserDetails<'_>) -> String {
+fn render_details(details: &UserDetails<'_>) -> Text {
     let UserDetails { user, account, connection, inbox_prefix, permissions: spec, warnings, .. } = details;
-    let mut lines = Vec::from_iter(connection.map(|connection| connection.render(user)));
+    let mut lines = Text::from_iter(connection.map(|connection| connection.render(user)));
     if let Some(variable) = spec.password_variable() {
-        lines.push(format!("login:    {user}, with the password that was in {variable}"));
+        lines.push(Text::field("login", format!("{user}, with the password that was in {variable}")));
     }
     if *account != DEFAULT_ACCOUNT {
-        lines.push(format!("account:  {account}"));
+        lines.push(Text::field("account", account));
     }
 
     let protocols: Vec<_> = spec.protocols.iter().map(ToString::to_string).collect();
     if !protocols.is_empty() {
-        lines.push(format!("only via: {}", protocols.join(", ")));
+        lines.push(Text::field("only via", protocols.join(", ")));
     }
-    lines.push(format!("access:   {}", permissions::summary(spec)));
+    lines.push(Text::field("access", permissions::summary(spec)));
     if spec.is_limited() {
-        lines.push(format!("inbox:    {inbox_prefix} (set this as the client's inbox prefix)"));
+        lines.push(Text::field("inbox", format!("{inbox_prefix} (set this as the client's inbox prefix)")));
     }
 
     if let Some(hint) = permissions::hint(spec) {
-        lines.push(format!("note:     {hint}"));
+        lines.push(Text::note(hint));
     }
-    lines.extend(warnings.iter().map(|warning| format!("warning:  {warning}")));
-    lines.join("\n")
+    lines.extend(warnings.iter().map(Text::warning));
+    lines
 }
 
-fn code_hint(forest: &ForestId, user: &NatsUserName) -> String {
-    format!("code:     `morpheus user show {forest} {user} --code python`, or javascript, go or rust")
+fn code_hint(forest: &ForestId, user: &NatsUserName) -> Text {
+    let hint = format!("`morpheus user show {forest} {user} --code python`, or javascript, go or rust");
+    Text::field("code", hint)
 }
 
 fn format_networks(networks: Option<&[String]>) -> String {
@@ -447,16 +446,17 @@ async fn remove_user(mut change: Change<'_>, name: &str) -> CommandResult {
     if let Some(user) = user {
         keyring.delete_user(&user)?;
     }
-    report.text = match report.error {
+    let outcome = match report.error {
         None if has_local_key => format!("revoked user {name} and deleted its key from this machine"),
         None => format!("revoked user {name}"),
         Some(_) => format!("removed user {name}, but not all nodes have revoked its access yet"),
     };
+    report.text = outcome.into();
 
     // Generated keys are replaced by `remove` and `add`.
     if let Some(removed) = clients.user(name) {
         let command = permissions::add_command(&change.executor.document.spec, removed);
-        report.add_line(&format!("to add it again with the same permissions: {command}"));
+        report.add_line(Text::verbatim(format!("to add it again with the same permissions: {command}")));
     }
     Ok(report.into_result())
 }
@@ -482,9 +482,9 @@ async fn set_allowed_networks(networks: Option<Vec<String>>, mut change: Change<
     let forest = &change.executor.forest;
     let id = &forest.record.id;
     let allowed_from = format_networks(networks.as_deref());
-    let mut text = format!(
+    let mut text = Text::from(format!(
         "clients of {id} may connect from {allowed_from}; the nodes update their firewalls within seconds"
-    );
+    ));
 
     let has_no_firewall =
         |report: &HealthReport| report.checks[HealthCheckName::FirewallRules].observed_value.is_null();
@@ -492,11 +492,10 @@ async fn set_allowed_networks(networks: Option<Vec<String>>, mut change: Change<
     let without_firewall: Vec<String> =
         reports.filter(has_no_firewall).map(|report| report.node_id.into()).collect();
     if !without_firewall.is_empty() {
-        text.push_str(&format!(
-            "\nwarning:  forest-agent manages no firewall on {}, so clients can connect there from any \
-             address",
+        text.push(Text::warning(format!(
+            "forest-agent manages no firewall on {}, so clients can connect there from any address",
             without_firewall.join(", ")
-        ));
+        )));
     }
 
     let output = UserFromOutput { forest_id: id.as_str(), from: networks, no_firewall: without_firewall };
@@ -536,9 +535,9 @@ async fn show_user(
         details.warnings.push(missing_seed_error(id, name, keyring).to_string());
     }
 
-    let mut lines = vec![format!("user:     {name}")];
-    lines.extend(details.keys.iter().map(|key| format!("nkey:     {key}")));
-    lines.push(format!("from:     {}", format_networks(clients.from.as_deref())));
+    let mut lines = Text::field("user", name);
+    lines.extend(details.keys.iter().map(|key| Text::field("nkey", key)));
+    lines.push(Text::field("from", format_networks(clients.from.as_deref())));
     lines.push(render_details(&details));
     if cx.ui.is_verbose()
         && let Some(SubjectPermissions { publish, subscribe }) = &details.subjects
@@ -550,7 +549,7 @@ async fn show_user(
             ("may not subscribe to", &subscribe.deny),
         ] {
             if !subjects.is_empty() {
-                lines.push(format!("\n{heading}:\n  {}", subjects.join("\n  ")));
+                lines.push_paragraph(format!("{heading}:\n  {}", subjects.join("\n  ")));
             }
         }
     }
@@ -570,11 +569,11 @@ async fn show_user(
 
     match (language, &snippets) {
         (Some(language), Some(snippets)) => {
-            lines = vec![snippets.render(language)];
+            lines = snippets.render(language).into();
             if let Ok(connection) = &connection
                 && let Some(note) = connection.private_servers_note(&clients)
             {
-                cx.ui.print_info(&note);
+                cx.ui.print_info(note);
             }
         }
         (Some(_), None) => {
@@ -587,7 +586,7 @@ async fn show_user(
     }
 
     let output = UserShowOutput { details, from: clients.from.as_deref(), ca, snippets };
-    let result = CliCommandResult::new(&output, lines.join("\n"));
+    let result = CliCommandResult::new(&output, lines);
     Ok(if language.is_some() { result.verbatim() } else { result })
 }
 
@@ -610,10 +609,8 @@ fn list_users(spec: &ForestSpec, clients: &ExternalClientSettings) -> CliCommand
         .iter()
         .map(|user| vec![user.name.to_string(), user.account.clone(), permissions::summary(&user.spec)]);
     let allowed_from = format_networks(clients.from.as_deref());
-    let text = format!(
-        "{}\nclients may connect from {allowed_from}",
-        Table::new(&["user", "account", "permissions"], rows).render()
-    );
+    let mut text = Text::from(Table::new(&["user", "account", "permissions"], rows));
+    text.push(format!("clients may connect from {allowed_from}"));
     CliCommandResult::new(&output, text)
 }
 

@@ -20,7 +20,7 @@ use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
 use crate::sanitize;
 use crate::ui::table::Table;
-use crate::ui::{CliCommandResult, CommandResult};
+use crate::ui::{CliCommandResult, CommandResult, Text};
 
 /// Arguments of `morpheus stream verify`.
 #[derive(Debug, Args)]
@@ -117,18 +117,18 @@ pub(super) async fn repair_replicas(
     {
         report.fail(error);
     }
-    report.add_line(&render(comparison, &report.forest_id));
+    report.add_line(render(comparison, &report.forest_id));
     Ok(report)
 }
 
-fn render(report: &VerificationReport, forest: &ForestId) -> String {
+fn render(report: &VerificationReport, forest: &ForestId) -> Text {
     if report.streams.is_empty() {
-        return format!("{forest} lists no streams");
+        return format!("{forest} lists no streams").into();
     }
     Table::new(
         &StreamVerification::TABLE_HEADERS,
         report.streams.iter().map(|stream| stream.table_row().to_vec()),
     )
     .with_optional(&["messages"])
-    .render()
+    .into()
 }

@@ -81,7 +81,7 @@ async fn list(opened: OpenedForest, cx: &CliCommandContext<'_>) -> CommandResult
         return Ok(CliCommandResult::new(&output, "no webhook is stored"));
     }
     let rows = output.stored.iter().map(|group| group.table_row().to_vec());
-    Ok(CliCommandResult::new(&output, Table::new(&StoredWebhookGroup::TABLE_HEADERS, rows).render()))
+    Ok(CliCommandResult::new(&output, Table::new(&StoredWebhookGroup::TABLE_HEADERS, rows)))
 }
 
 async fn deliver(

@@ -42,7 +42,7 @@ pub(crate) async fn acknowledge_losses(forest: &LocatedForest<'_>, ui: &Ui) -> R
 
     for ReportedLoss { loss, description } in losses {
         forest.commit_acknowledgement(loss).await?;
-        ui.print_info(&format!("acknowledged: {}", sanitize::line(&description)));
+        ui.print_info(format!("acknowledged: {}", sanitize::line(&description)));
     }
 
     let require_none = |probes: &[NodeProbeResult]| reported_losses(probes).pop().map_or(Ok(()), Err);

@@ -34,7 +34,7 @@ impl LocatedForest<'_> {
         for (node, report) in reports() {
             if report.checks[HealthCheckName::NatsServer].has_reason(Reason::ServerSlow) {
                 if request.dry_run {
-                    ui.print_info(&format!(
+                    ui.print_info(format!(
                         "{node} answers late, so it gives up the leaders that another node can take"
                     ));
                 }

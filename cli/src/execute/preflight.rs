@@ -348,7 +348,7 @@ fn describe_machines(quote: &MachineQuote, summary: &mut PlanSummary) {
             max_monthly: cloud.max_monthly.clone(),
         });
         summary.user_data = Some(cloud.user_data.clone());
-        summary.machine_details = Some(cloud.details.clone());
+        summary.machine_details = Some(cloud.details.as_str().into());
     }
 
     for change in summary.changes.iter_mut().filter(|change| change.action == ChangeAction::Add) {

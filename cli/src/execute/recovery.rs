@@ -142,7 +142,7 @@ pub(super) async fn settle(executor: &Executor<'_>) {
 pub(super) async fn print_remaining_warnings(executor: &Executor<'_>) {
     let probes = executor.forest.probe_all().await;
     for warning in probes.iter().filter_map(describe_unhealthy_node) {
-        executor.cx.ui.print_info(&warning);
+        executor.cx.ui.print_info(warning);
     }
 }
 

@@ -36,7 +36,7 @@ use crate::transport::rpc::RpcFileAccess;
 use crate::transport::shell_quote::quote;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::Table;
-use crate::ui::{format_node_list, pluralize};
+use crate::ui::{Text, format_node_list, pluralize};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -205,19 +205,20 @@ pub(super) async fn run_restore(
         let rows = streams.iter().map(|stream| {
             vec![stream.name.clone(), stream.action.label().to_owned(), describe_contents(stream, &backup)]
         });
-        lines.push(Table::new(&["stream", "action", "contents"], rows).render_short());
+        lines.push(Table::new(&["stream", "action", "contents"], rows).shortened());
     }
-    lines.extend(streams.iter().flat_map(remarks).map(|remark| format!("note:     {remark}")));
-    lines.extend(undo.map(|text| format!("undo:     {text}")));
+    lines.extend(streams.iter().flat_map(remarks).map(Text::note));
+    lines.extend(undo.map(|text| Text::field("undo", text)));
 
     let probes = executor.forest.probe_all().await;
     // The servers tend to place the streams that are restored together on the same nodes.
     if streams.iter().filter(|stream| stream.replicas < probes.len()).count() > 1 {
-        lines.push(format!("next:     to spread the streams, run `morpheus stream rebalance {forest}`"));
+        let step = format!("to spread the streams, run `morpheus stream rebalance {forest}`");
+        lines.push(Text::field("next", step));
     }
     for probe in probes.iter().filter(|probe| probe.health.is_err()) {
         let silent = &probe.target.node;
-        lines.push(format!("warning:  {silent} does not respond; run `morpheus doctor {forest}`"));
+        lines.push(Text::warning(format!("{silent} does not respond; run `morpheus doctor {forest}`")));
     }
     executor.results.tasks.restored = report;
 
@@ -235,11 +236,11 @@ pub(super) async fn run_restore(
             None => Ok(new.backup.id),
         });
         lines.push(match result {
-            Ok(id) => format!("note:     took backup {id} of the restored streams"),
-            Err(err) => format!(
-                "warning:  the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
+            Ok(id) => Text::note(format!("took backup {id} of the restored streams")),
+            Err(err) => Text::warning(format!(
+                "the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
                 sanitize::line(&err.message)
-            ),
+            )),
         });
     }
     Ok(())

@@ -31,6 +31,7 @@ use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
 use crate::sanitize;
 use crate::share::registry_client::takeover::mark_roots_exposed;
+use crate::ui::Text;
 use crate::ui::progress::ProgressReporter;
 
 /// Revokes `node`. After a failure, the steps before it hold. What is left for the operator is added to the results.
@@ -98,8 +99,8 @@ pub(super) async fn resume_lockout(
     let share_access = cut_off(executor, node, progress).await;
     remove_revoked(executor, node, share_access, progress).await?;
     let id = &executor.document.forest;
-    let advice = format!("next: `morpheus auth revoke {id} {node} --dry-run` lists the secrets to replace");
-    executor.results.tasks.lines.push(advice);
+    let advice = format!("`morpheus auth revoke {id} {node} --dry-run` lists the secrets to replace");
+    executor.results.tasks.lines.push(Text::labelled("next: ", advice));
     Ok(())
 }
 

@@ -15,6 +15,7 @@ use crate::execute::settings::await_accounts;
 use crate::plan::summary::PlanSummary;
 use crate::plan::task::Task;
 use crate::plan::{Operation, Plan, journal, members};
+use crate::ui::Text;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::{record, sanitize};
 
@@ -311,12 +312,12 @@ impl Executor<'_> {
                 let keyring = ClientCredentialStore::for_forest(&target.forest, self.cx.env)?;
                 // A teardown may have kept this seed for a restore, and no backup holds it.
                 if let Some(copy) = keyring.preserve_seed(name)? {
-                    self.cx.ui.print_info(&format!(
-                        "note:     user {name} gets a new key; if you recreate the forest from a backup that \
+                    self.cx.ui.print_info(Text::note(format!(
+                        "user {name} gets a new key; if you recreate the forest from a backup that \
                          needs the earlier one, copy {} to {}",
                         copy.display(),
                         keyring.seed_path(name).display()
-                    ));
+                    )));
                 }
                 target.user_credentials.insert(name.clone(), keyring.generate_credentials(name)?);
             }

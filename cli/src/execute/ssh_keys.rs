@@ -15,6 +15,7 @@ use crate::plan::summary::ChangeAction;
 use crate::plan::task::{SshKeyUpdate, Task};
 use crate::plan::{Operation, Plan};
 use crate::sanitize;
+use crate::ui::Text;
 use crate::ui::progress::ProgressReporter;
 
 /// Limits `plan` and its order to the keys that may be installed, and shows their fingerprints.
@@ -125,7 +126,7 @@ pub(super) async fn update_servers(
     forest: &LocatedForest<'_>,
     update: &SshKeyUpdate,
     progress: &mut ProgressReporter,
-) -> Result<Vec<String>, CliError> {
+) -> Result<Vec<Text>, CliError> {
     let store = require_store(forest)?;
     let hosts = forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
     // A member without a server gets the keys with its next one.
@@ -158,10 +159,11 @@ pub(super) async fn update_servers(
     // While the project has a key, an operator key is enough to list it for new servers again.
     let mut remarks = Vec::new();
     for name in store.delete_keys(&forest.record, &update.removed).await? {
-        remarks.push(format!(
-            "next:     delete the ssh key {} in the Hetzner Console, unless other servers need it",
+        let step = format!(
+            "delete the ssh key {} in the Hetzner Console, unless other servers need it",
             sanitize::line(&name)
-        ));
+        );
+        remarks.push(Text::field("next", step));
     }
     Ok(remarks)
 }

@@ -33,6 +33,7 @@ use crate::plan::task::Task;
 use crate::record::launch_options::restart_instructions;
 use crate::sanitize;
 use crate::transport::probe::NodeProbeAddress;
+use crate::ui::Text;
 use crate::ui::progress::ProgressReporter;
 
 /// Default time for which a rebalance may copy no messages.
@@ -42,7 +43,7 @@ pub(crate) const REBALANCE_TIMEOUT: Duration = Duration::from_hours(1);
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TaskResults {
     /// The results for people, which `node repair` prints too.
-    pub(crate) lines: Vec<String>,
+    pub(crate) lines: Text,
     pub(crate) switchover: Option<PromoteOutput>,
     pub(crate) moves: Option<BalancePlan>,
     pub(crate) repairs: Vec<StreamVerification>,
@@ -151,10 +152,10 @@ pub(super) async fn run_task(
         Task::CheckBucket => {
             let permissions = check_bucket(executor, &executor.document, false).await?;
             if permissions.is_some_and(|permissions| !permissions.can_delete) {
-                executor.results.tasks.lines.push(format!(
-                    "note:     the nodes cannot delete backups, so run `morpheus backup delete {} --expired` from time to time",
+                executor.results.tasks.lines.push(Text::note(format!(
+                    "the nodes cannot delete backups, so run `morpheus backup delete {} --expired` from time to time",
                     executor.document.forest
-                ));
+                )));
             }
         }
         Task::Restore(restore) => run_restore(executor, restore, progress).await?,

@@ -177,7 +177,8 @@ impl<'a> SetupCheckCollector<'a> {
             };
             [result.part, result.name, result.status.as_str(), detail.as_str()].map(str::to_owned).to_vec()
         });
-        let text = Table::new(&["part", "check", "status", ""], rows).with_key_columns(2).render();
+        let text =
+            Table::new(&["part", "check", "status", ""], rows).with_key_columns(2).with_status("status");
         CliCommandResult::new(&SetupCheckOutput { status, checks: self.results }, text).with_error(problem)
     }
 }

@@ -75,10 +75,7 @@ impl CliCommandContext<'_> {
             if !self.lock.is_for_emergency() {
                 return Err(error);
             }
-            self.ui.print_info(&format!(
-                "note: this command will override the operation lock ({})",
-                error.message
-            ));
+            self.ui.print_note(&format!("this command will override the operation lock ({})", error.message));
         }
         Ok(true)
     }
@@ -107,7 +104,7 @@ impl CliCommandContext<'_> {
     pub(crate) async fn take_over_lock(&self, share: &RegistryClient, forest: &ForestId) {
         match self.lock.take_over(share, forest).await {
             Ok(None) => {}
-            Ok(Some(holder)) => self.ui.print_info(&format!("note: took the operation lock from {holder}")),
+            Ok(Some(holder)) => self.ui.print_note(&format!("took the operation lock from {holder}")),
             Err(error) => {
                 self.ui.print_warning(&format!("continuing without the operation lock: {}", error.message));
             }

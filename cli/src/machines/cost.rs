@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::ui::pluralize;
+use crate::ui::{Text, pluralize};
 
 /// The cost of all resources in a cloud project that have the morpheus label, across all forests.
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
@@ -20,7 +20,7 @@ pub struct MonthlyCost {
 
 impl MonthlyCost {
     /// Returns a one-line summary for the operator, or `None` if there are no billable resources.
-    pub fn summary(&self) -> Option<String> {
+    pub fn summary(&self) -> Option<Text> {
         let Self { servers, load_balancers, storage_boxes, monthly, currency } = self;
         let boxes = if *storage_boxes == 1 { "Storage Box" } else { "Storage Boxes" };
         let mut parts: Vec<String> = Vec::new();
@@ -36,10 +36,11 @@ impl MonthlyCost {
         let last = parts.pop()?;
         let resources = if parts.is_empty() { last } else { format!("{} and {last}", parts.join(", ")) };
 
-        Some(format!(
-            "cost:     {monthly:.2} {currency} per month for {resources} managed by morpheus, excluding tax, \
-             traffic and IPv4 addresses"
-        ))
+        let cost = format!(
+            "{monthly:.2} {currency} per month for {resources} managed by morpheus, excluding tax, traffic and \
+             IPv4 addresses"
+        );
+        Some(Text::field("cost", cost))
     }
 }
 
@@ -56,13 +57,13 @@ mod tests {
             monthly,
             currency: "EUR".into(),
         };
-        let line = cost(3, 1, 13.67).summary().unwrap();
+        let line = cost(3, 1, 13.67).summary().unwrap().to_string();
         assert_eq!(
             line,
             "cost:     13.67 EUR per month for 3 servers and 1 Storage Box managed by morpheus, excluding \
              tax, traffic and IPv4 addresses"
         );
-        assert!(cost(0, 2, 6.4).summary().unwrap().contains("for 2 Storage Boxes managed"));
+        assert!(cost(0, 2, 6.4).summary().unwrap().to_string().contains("for 2 Storage Boxes managed"));
         assert_eq!(cost(0, 0, 0.0).summary(), None);
     }
 }

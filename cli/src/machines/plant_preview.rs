@@ -6,6 +6,7 @@ use forest_core::node_files::agent_yaml::OperatorSection;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use crate::ui::Text;
 use crate::ui::table::Table;
 
 /// The plan for an existing machine.
@@ -40,7 +41,7 @@ pub enum PlannedStoreUse {
 }
 
 /// Renders the plans for existing machines as a table.
-pub fn render_machine_installs(installs: &[PlannedMachineInstall]) -> String {
+pub fn render_machine_installs(installs: &[PlannedMachineInstall]) -> Text {
     let row = |install: &PlannedMachineInstall| {
         let store = match install.store {
             PlannedStoreUse::Create => "new",
@@ -54,7 +55,7 @@ pub fn render_machine_installs(installs: &[PlannedMachineInstall]) -> String {
     };
     Table::new(&["node", "machine", "architecture", "address", "store"], installs.iter().map(row))
         .with_optional(&["architecture"])
-        .render()
+        .into()
 }
 
 /// The cloud resources that `plant` would create.

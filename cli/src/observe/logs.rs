@@ -12,9 +12,11 @@ use crate::machines::discovery::LocatedForest;
 use crate::transport::log_source::LogSource;
 use crate::transport::logs::{LogLine, LogQuery, MAX_SECRETS_AGE};
 use crate::transport::{journal, log_files};
+use crate::ui::colour::Colour;
+use crate::ui::{Text, print_stderr};
 
 /// Passes the redacted log lines of `nodes` to `on_line`, until it returns `Break`. If the forest's secrets cannot
-/// be read, it calls `on_warning` once and continues, because the logs are needed to repair that.
+/// be read, it warns once and continues, because the logs are needed to repair that.
 ///
 /// # Errors
 /// Returns the provider's or the callback's error.
@@ -23,7 +25,6 @@ pub(crate) async fn stream_redacted_logs(
     nodes: Vec<NodeId>,
     query: LogQuery,
     on_line: &mut dyn FnMut(LogLine) -> Result<ControlFlow<()>, CliError>,
-    on_warning: &dyn Fn(&str),
 ) -> Result<(), CliError> {
     let redactor = Redactor::default();
     let mut has_warned = false;
@@ -33,9 +34,9 @@ pub(crate) async fn stream_redacted_logs(
             Err(_) if has_warned => {}
             Err(err) => {
                 has_warned = true;
-                on_warning(&format!(
-                    "warning: the logs may show the forest's secrets, which could not be read: {err}"
-                ));
+                let warning =
+                    format!("the logs may show the forest's secrets, which could not be read: {err}");
+                print_stderr(Text::coloured("warning: ", Some(Colour::WARNING), warning), "\n");
             }
         }
         Instant::now()

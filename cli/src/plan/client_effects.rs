@@ -9,6 +9,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::CliError;
+use crate::ui::Text;
 
 /// The effect of a plan on clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
@@ -64,7 +65,7 @@ impl ClientEffects {
         Some(format!("{clients} lose the last address that they were given"))
     }
 
-    pub(super) fn render(&self) -> Option<String> {
+    pub(super) fn render(&self) -> Text {
         let mut lines = Vec::new();
         if !self.removed_addresses.is_empty() {
             lines.push(format!("these addresses go away: {}", self.removed_addresses.join(", ")));
@@ -84,9 +85,7 @@ impl ClientEffects {
         }
         lines.extend(self.describe_stranded());
 
-        if lines.is_empty() {
-            return None;
-        }
-        Some(format!("clients:  {}", lines.join("\n          ")))
+        let names = std::iter::once("clients").chain(std::iter::repeat(""));
+        names.zip(lines).map(|(name, line)| Text::field(name, line)).collect()
     }
 }

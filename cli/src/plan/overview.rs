@@ -9,6 +9,7 @@ use forest_basics::sanitize;
 use forest_core::streams::format_name_list;
 
 use super::summary::{ChangeAction, ChangeTopic, PlanSummary, PlannedChange};
+use crate::ui::Text;
 
 /// The detail of a new node whose machine needs no description.
 pub(super) const NEW_NODE: &str = "a new node";
@@ -27,10 +28,10 @@ impl<'a> NewForestOverview<'a> {
     }
 
     /// Returns the lines of the summary, with the line of the `price` if servers are ordered.
-    pub(super) fn render(&self, forest: &str, price: Option<String>) -> Vec<String> {
+    pub(super) fn render(&self, forest: &str, price: Option<Text>) -> Text {
         let plant = self.changes.iter().find(|change| change.action == ChangeAction::Plant);
         let mut lines =
-            vec![format!("plan for forest {forest}: {}", plant.map_or("", |plant| &plant.detail))];
+            Text::from(format!("plan for forest {forest}: {}", plant.map_or("", |plant| &plant.detail)));
         lines.extend(labelled("nodes", &self.describe_nodes()));
         lines.extend(price);
 
@@ -108,9 +109,9 @@ fn short_name(key: &str) -> String {
     }
 }
 
-fn labelled(label: &str, text: &str) -> Option<String> {
+fn labelled(label: &str, text: &str) -> Option<Text> {
     if text.is_empty() {
         return None;
     }
-    Some(format!("{:10}{}", format!("{label}:"), sanitize::line(text)))
+    Some(Text::field(label, sanitize::line(text)))
 }

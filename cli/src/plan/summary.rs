@@ -10,7 +10,7 @@ use super::client_effects::ClientEffects;
 use super::overview::NewForestOverview;
 use crate::machines::plant_preview::{CloudServerOffer, NetAndGrossPrice, PlannedMachineInstall};
 use crate::ui::table::Table;
-use crate::ui::{pluralize, warnings};
+use crate::ui::{Text, pluralize};
 
 /// The kind of a planned change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, strum::Display)]
@@ -133,28 +133,26 @@ pub(crate) struct PlannedServerOrder {
 }
 
 impl PlannedServerOrder {
-    fn render(&self) -> String {
+    fn render(&self) -> Text {
         let Self { count, currency, each, max_monthly } = self;
         let servers = pluralize(*count, "new server");
         let Ok(price) = each.prices.monthly.net.parse::<f64>() else {
-            return format!("price:    unknown for {servers}");
+            return Text::field("price", format!("unknown for {servers}"));
         };
 
         let total = |price: f64| -> f64 { std::iter::repeat_n(price, *count).sum() };
         let planned = format!(
-            "price:    {:.2} {currency} per month for {servers} ({price:.2} each), excluding tax, traffic and \
-             IPv4 addresses",
+            "{:.2} {currency} per month for {servers} ({price:.2} each), excluding tax, traffic and IPv4 addresses",
             total(price)
         );
 
-        match max_monthly.net.parse::<f64>() {
-            Ok(max) if max <= price => planned,
-            Ok(max) => format!(
-                "{planned}\n          up to {:.2} {currency} ({max:.2} each) if that offer is sold out",
-                total(max)
-            ),
-            Err(_) => format!("{planned}\n          unknown if that offer is sold out"),
-        }
+        let fallback = match max_monthly.net.parse::<f64>() {
+            Ok(max) if max <= price => return Text::field("price", planned),
+            Ok(max) => format!("up to {:.2} {currency} ({max:.2} each)", total(max)),
+            Err(_) => "unknown".to_owned(),
+        };
+        let fallback = format!("{fallback} if that offer is sold out");
+        Text::from_iter([Text::field("price", planned), Text::field("", fallback)])
     }
 }
 
@@ -172,7 +170,7 @@ pub(crate) struct PlanSummary {
     pub(crate) machines: Vec<PlannedMachineInstall>,
     /// The details of `new_servers` or `machines` as text, which only a dry run shows.
     #[serde(skip)]
-    pub(crate) machine_details: Option<String>,
+    pub(crate) machine_details: Option<Text>,
     /// The effects on streams and consumers, or `null` if no server is stopped or removed.
     pub(crate) streams: Option<DataSafetyPlan>,
     /// The effects on clients, or `null` if the plan is empty or the forest has published no address.
@@ -256,18 +254,18 @@ impl PlanSummary {
 
     /// Renders the plan for the forest with this name. Unless it `is_verbose`, a new forest is summarized, and routine notes
     /// are left out.
-    pub(crate) fn render(&self, forest: &str, is_verbose: bool) -> String {
+    pub(crate) fn render(&self, forest: &str, is_verbose: bool) -> Text {
         let price = self.new_servers.as_ref().map(PlannedServerOrder::render);
-        let mut lines = Vec::new();
+        let mut lines = Text::default();
         if self.changes.is_empty() {
             lines.push(format!("no changes to forest {forest}"));
         } else if self.has_any(&[ChangeAction::Plant]) && !is_verbose {
             let overview = NewForestOverview::new(self);
-            lines.extend(overview.render(forest, price));
-            lines.extend(render_changes(overview.other_changes()));
+            lines.push(overview.render(forest, price));
+            lines.push(render_changes(overview.other_changes()));
         } else {
             lines.push(format!("plan for forest {forest}:"));
-            lines.extend(render_changes(&self.changes));
+            lines.push(render_changes(&self.changes));
             lines.extend(price);
         }
 
@@ -279,22 +277,19 @@ impl PlanSummary {
         {
             lines.push(streams.render_summary(max_list_len()));
         }
-        lines.extend(self.clients.as_ref().and_then(ClientEffects::render));
+        lines.extend(self.clients.as_ref().map(ClientEffects::render));
         if is_verbose {
-            lines.extend(self.routine_notes.iter().map(|note| label_note(note)));
+            lines.extend(self.routine_notes.iter().map(Text::note));
         }
-        lines.extend(self.remarks());
-        lines.join("\n")
+        lines.push(self.remarks());
+        lines
     }
 
     /// Returns the lines of the notes and the warnings. Several checks can make the same remark, which is shown once.
-    pub(crate) fn remarks(&self) -> Vec<String> {
-        let notes = self.notes.iter().map(|note| label_note(note));
-        let mut lines: Vec<_> =
-            notes.chain(self.warnings.iter().map(|warning| warnings::label(warning))).collect();
+    pub(crate) fn remarks(&self) -> Text {
+        let remarks = self.notes.iter().map(Text::note).chain(self.warnings.iter().map(Text::warning));
         let mut seen = BTreeSet::new();
-        lines.retain(|line| seen.insert(line.clone()));
-        lines
+        remarks.filter(|remark| seen.insert(remark.to_string())).collect()
     }
 
     /// Returns the files that new machines get, each below a heading. Cloud servers differ only in their node IDs.
@@ -310,12 +305,8 @@ impl PlanSummary {
     }
 }
 
-fn label_note(note: &str) -> String {
-    format!("note:     {note}")
-}
-
 /// Returns the table of `changes`, if there are any, and lines that count the declarations which would make it too long.
-fn render_changes<'a>(changes: impl IntoIterator<Item = &'a PlannedChange>) -> Vec<String> {
+fn render_changes<'a>(changes: impl IntoIterator<Item = &'a PlannedChange>) -> Text {
     let mut counts = BTreeMap::<String, usize>::new();
     let mut rows = Vec::new();
     for change in changes {
@@ -329,9 +320,9 @@ fn render_changes<'a>(changes: impl IntoIterator<Item = &'a PlannedChange>) -> V
         rows.push(vec![change.action.to_string(), change.subject.clone(), change.detail.clone()]);
     }
 
-    let mut lines = Vec::new();
+    let mut lines = Text::default();
     if !rows.is_empty() {
-        lines.push(Table::new(&["action", "subject", "detail"], rows).with_key_columns(2).render());
+        lines.push(Table::new(&["action", "subject", "detail"], rows).with_key_columns(2));
     }
     for (action, count) in counts.into_iter().filter(|(_, count)| *count > max_list_len()) {
         let rest = count - max_list_len();

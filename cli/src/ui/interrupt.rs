@@ -3,7 +3,6 @@
 //! A hint says what keeps running and how to resume or undo the command. A command registers its hint before it starts
 //! work that would outlast it, and the signal listener prints the hint.
 
-use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -13,6 +12,7 @@ use forest_basics::wait::Poller;
 use forest_core::diagnosis::suggested_command::quote_if_needed;
 
 use crate::error::CliError;
+use crate::ui::Text;
 
 /// Maximum wait for a running registry update after an interruption, because an aborted update would block the next
 /// writer.
@@ -33,13 +33,12 @@ pub struct InterruptedCommandHint {
     pub undo_command: Option<String>,
 }
 
-impl fmt::Display for InterruptedCommandHint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "interrupted: {}\nto resume: {}", self.notice, self.resume_command)?;
-        if let Some(undo) = &self.undo_command {
-            write!(f, "\nto undo:   {undo}")?;
-        }
-        Ok(())
+impl InterruptedCommandHint {
+    fn render(&self) -> Text {
+        let mut text = Text::from(format!("interrupted: {}", self.notice));
+        text.push(Text::command("to resume: ", &self.resume_command));
+        text.extend(self.undo_command.iter().map(|undo| Text::command("to undo:   ", undo)));
+        text
     }
 }
 
@@ -83,10 +82,10 @@ impl CtrlCHandlerState {
 
     /// Returns the text to print on interruption, which may be empty. Returns `None` if the command handles signals
     /// itself.
-    pub(crate) fn message(&self) -> Option<String> {
+    pub(crate) fn message(&self) -> Option<Text> {
         match &*self.effect.lock().unwrap_or_else(PoisonError::into_inner) {
-            CtrlCBehaviour::NoHint => Some(String::new()),
-            CtrlCBehaviour::Hint(hint) => Some(hint.to_string()),
+            CtrlCBehaviour::NoHint => Some(Text::default()),
+            CtrlCBehaviour::Hint(hint) => Some(hint.render()),
             CtrlCBehaviour::HandledByCommand => None,
         }
     }
@@ -167,7 +166,7 @@ mod tests {
     #[test]
     fn ctrl_c_message_shows_resume_and_undo_commands_unless_the_command_handles_signals_itself() {
         let state = CtrlCHandlerState::default();
-        assert_eq!(state.message().as_deref(), Some(""));
+        assert_eq!(state.message(), Some(Text::default()));
         let notice = "grove keeps running".to_owned();
         let resume_command = "morpheus a".to_owned();
         state.clone().set_resume_hint(InterruptedCommandHint {
@@ -175,7 +174,7 @@ mod tests {
             resume_command,
             undo_command: Some("morpheus b".to_owned()),
         });
-        let message = state.message().unwrap();
+        let message = state.message().unwrap().to_string();
         assert_eq!(message, "interrupted: grove keeps running\nto resume: morpheus a\nto undo:   morpheus b");
         assert_eq!(
             state.to_error().next_step(),

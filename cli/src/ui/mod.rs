@@ -1,7 +1,7 @@
 //! All terminal output. Results go to stdout and everything else goes to stderr. Output is JSON on request, and
 //! colour is used only on terminals. All text is sanitized before it is printed.
 
-mod colour;
+pub(crate) mod colour;
 pub mod interrupt;
 mod log;
 pub(crate) mod problems;
@@ -9,6 +9,7 @@ pub mod progress;
 pub(crate) mod suggestions;
 pub(crate) mod table;
 pub(crate) mod terminal;
+mod text;
 pub(crate) mod warnings;
 pub(crate) mod wrap;
 
@@ -18,6 +19,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use colour::Colour;
 use forest_basics::reason::Reason;
 use forest_core::diagnosis::ForestReach;
 use interrupt::CtrlCHandlerState;
@@ -26,6 +28,8 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use serde::Serialize;
 use serde_json::Value;
 use suggestions::SuggestionContext;
+use terminal::Layout;
+pub use text::Text;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::GlobalArgs;
@@ -45,13 +49,13 @@ pub struct CliCommandResult {
     /// The command's result for `--json`. Null means that the output has already been streamed.
     pub json: Value,
     /// The command's result as text, which may be empty.
-    pub text: String,
+    pub text: Text,
     /// An error that accompanies the command's result and determines the exit code. The JSON includes it only if its
     /// format has a field for it.
     pub error: Option<CliError>,
     /// Whether to print JSON even if it was not requested.
     always_json: bool,
-    /// Whether the text is a file or a value, which must be neither wrapped nor taken for a message.
+    /// Whether the JSON has a file or a value, which must not be taken for a message.
     is_verbatim: bool,
     /// The exit code of a program that ran for the operator, with which morpheus exits too.
     child_exit_code: Option<u8>,
@@ -60,7 +64,7 @@ pub struct CliCommandResult {
 impl CliCommandResult {
     /// Creates the result of a command that succeeded. `output` is one of the types that `morpheus config schema`
     /// describes.
-    pub fn new(output: &impl Serialize, text: impl Into<String>) -> Self {
+    pub fn new(output: &impl Serialize, text: impl Into<Text>) -> Self {
         Self { json: to_json(output), text: text.into(), ..Self::default() }
     }
 
@@ -80,7 +84,7 @@ impl CliCommandResult {
 
     /// Keeps the text and the JSON as they are, however narrow the terminal is and whichever commands they contain.
     pub fn verbatim(self) -> Self {
-        Self { is_verbatim: true, ..self }
+        Self { text: Text::verbatim(self.text.to_string()), is_verbatim: true, ..self }
     }
 
     /// If `always_json` is set, the result is printed as JSON even if that was not requested.
@@ -105,7 +109,6 @@ pub struct Ui {
     verbose: bool,
     stderr_is_terminal: bool,
     stdout_has_colour: bool,
-    stderr_has_colour: bool,
     spinners: SharedSpinners,
     interrupt_state: CtrlCHandlerState,
     suggestions: Arc<Mutex<SuggestionContext>>,
@@ -124,7 +127,7 @@ impl Ui {
         let args: Vec<_> = args.into_iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
         let suggestions = SuggestionContext::new(args.first(), global.config.as_deref(), env);
 
-        warnings::set_coloured(colour::is_enabled(&io::stderr(), env));
+        terminal::set_stderr_colour(colour::is_enabled(&io::stderr(), env));
         if global.verbose {
             log::init();
         }
@@ -136,7 +139,6 @@ impl Ui {
             verbose: global.verbose,
             stderr_is_terminal: io::stderr().is_terminal(),
             stdout_has_colour: colour::is_enabled(&io::stdout(), env),
-            stderr_has_colour: colour::is_enabled(&io::stderr(), env),
             spinners: SharedSpinners::default(),
             interrupt_state: CtrlCHandlerState::new(args),
             suggestions: Arc::new(Mutex::new(suggestions)),
@@ -177,6 +179,11 @@ impl Ui {
     /// Sanitizes a message, and adapts the commands that it suggests.
     pub(crate) fn prepare_text(&self, text: &str) -> String {
         sanitize::text(&self.suggestions().adapt(text)).into_owned()
+    }
+
+    /// Returns `text` for `layout`, with its commands adapted.
+    fn render(&self, text: Text, layout: Layout) -> String {
+        text.adapted(&self.suggestions()).render(Layout { shows_whole_tables: self.verbose, ..layout })
     }
 
     /// Returns whether the output is machine-readable (JSON).
@@ -248,10 +255,12 @@ impl Ui {
             let error = to_json(&self.interrupt_state.to_error().to_output());
             // The process is about to exit, so a write error is ignored.
             let _ = print_stdout(&self.serialize(&error));
-        } else if self.stderr_is_terminal || !hint.is_empty() {
+        } else {
             // Start a new line after the `^C` that the terminal echoed.
-            print_stderr(if self.stderr_is_terminal { "\n" } else { "" }, "");
-            print_stderr(&self.prepare_text(&hint), if hint.is_empty() { "" } else { "\n" });
+            write_stderr("", if self.stderr_is_terminal { "\n" } else { "" });
+            if hint != Text::default() {
+                self.print_message(hint);
+            }
         }
         Some(spinner_guard)
     }
@@ -313,22 +322,32 @@ impl Ui {
     }
 
     /// Prints an informational message to stderr, unless the output is quiet or machine-readable.
-    pub fn print_info(&self, message: &str) {
+    pub fn print_info(&self, message: impl Into<Text>) {
         if !self.is_machine_readable() && !self.quiet {
-            print_stderr(&self.prepare_text(message), "\n");
+            self.print_message(message.into());
         }
+    }
+
+    /// Prints `message` to stderr, whatever the output format is.
+    pub(crate) fn print_message(&self, message: Text) {
+        write_stderr(&self.render(message, Layout::of_stderr()), "\n");
+    }
+
+    /// Like [`Self::print_info`], for a note.
+    pub(crate) fn print_note(&self, message: &str) {
+        self.print_info(Text::labelled("note: ", message));
     }
 
     /// Like [`Self::print_info`], for a warning.
     pub(crate) fn print_warning(&self, message: &str) {
-        self.print_info(&warnings::label(message));
+        self.print_info(Text::warning(message));
         warnings::remember(message);
     }
 
     /// Prints the warnings again that the operator may have missed during a long command.
     fn repeat_warnings(&self) {
         for message in warnings::take_old(Instant::now()) {
-            self.print_info(&warnings::label(&format!("(repeated) {message}")));
+            self.print_info(Text::warning(format!("(repeated) {message}")));
         }
     }
 
@@ -340,13 +359,10 @@ impl Ui {
         }
     }
 
-    /// Returns the text of a command's result, wrapped and coloured for stdout.
-    fn render_text(&self, output: &CliCommandResult) -> String {
-        if output.is_verbatim {
-            return sanitize::text(&output.text).into_owned();
-        }
-        let text = wrap::fit_to(io::stdout(), self.prepare_text(&output.text));
-        if self.stdout_has_colour { colour::colourize_statuses(&text) } else { text }
+    /// Returns `text` for stdout.
+    fn render_text(&self, text: &Text) -> String {
+        let width = terminal::width_of(io::stdout());
+        self.render(text.clone(), Layout { width, has_colour: self.stdout_has_colour, ..Layout::default() })
     }
 
     /// Prints a command's result in place of the previous one, or below it if stdout is not a terminal.
@@ -354,11 +370,12 @@ impl Ui {
         if self.is_machine_readable() {
             return print_stdout(&sanitize::json(&output.json.to_string()));
         }
-        let text = self.render_text(output);
-        let error = output.error.as_ref().map(|error| format!("\n{}", self.render_error(error)));
-        let error = error.map(|error| wrap::fit_to(io::stdout(), error));
+        let mut text = output.text.clone();
+        if let Some(error) = &output.error {
+            text.extend([Text::from(&error.message), render_advice(error)]);
+        }
         let clear = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
-        print_stdout(&format!("{clear}{text}{}", error.unwrap_or_default()))
+        print_stdout(&format!("{clear}{}", self.render_text(&text)))
     }
 
     /// Prints a command's result and returns the exit code. A write error is a failure, even if the command succeeded.
@@ -369,7 +386,7 @@ impl Ui {
         } else if self.is_machine_readable() || output.always_json {
             print_stdout(&self.render_json(output))
         } else {
-            let text = self.render_text(output);
+            let text = self.render_text(&output.text);
             let write_result = if text.is_empty() { Ok(StdoutState::Open) } else { print_stdout(&text) };
             if let Some(error) = &output.error {
                 self.print_error(error);
@@ -396,20 +413,18 @@ impl Ui {
         ExitCode::from(error.exit_kind() as u8)
     }
 
-    fn render_error(&self, error: &CliError) -> String {
-        self.prepare_text(&error.to_reported().render())
-    }
-
     fn print_error(&self, error: &CliError) {
         // The error has the next step, so it comes last.
         self.repeat_warnings();
-        let text = wrap::fit_to(io::stderr(), format!("error: {}", self.render_error(error)));
-        let text =
-            if self.stderr_has_colour { text.replacen("error:", &colour::error_prefix(), 1) } else { text };
-        let mut stderr = io::stderr().lock();
-        // If stderr is closed, the error cannot be reported anywhere.
-        let _ = writeln!(stderr, "{text}");
+        let message = Text::coloured("error: ", Some(Colour::ERROR), &error.message);
+        self.print_message(Text::from_iter([message, render_advice(error)]));
     }
+}
+
+/// Returns the lines that follow the message of `error`.
+fn render_advice(error: &CliError) -> Text {
+    let cause = error.cause.iter().map(|cause| Text::labelled("cause: ", cause));
+    cause.chain(error.next_step().map(|step| Text::labelled("next: ", step))).collect()
 }
 
 /// Shows `prompt`, and returns the trimmed line that the operator types, or `None` if it cannot be read.
@@ -457,14 +472,15 @@ pub(crate) fn print_stdout(text: &str) -> Result<StdoutState, CliError> {
     }
 }
 
-/// Prints sanitized text to stderr. Write errors are ignored, because they cannot be reported anywhere.
-pub(crate) fn print_stderr(text: &str, terminator: &str) {
+/// Prints `text` to stderr, without adapting its commands.
+pub(crate) fn print_stderr(text: impl Into<Text>, terminator: &str) {
+    write_stderr(&text.into().render(Layout::of_stderr()), terminator);
+}
+
+/// Writes rendered text to stderr. Errors are ignored, because they cannot be reported anywhere.
+fn write_stderr(text: &str, terminator: &str) {
     let mut stderr = io::stderr().lock();
-    let _ = write!(
-        stderr,
-        "{}{terminator}",
-        warnings::highlight(&wrap::fit_to(io::stderr(), sanitize::text(text).into_owned()))
-    );
+    let _ = write!(stderr, "{text}{terminator}");
     let _ = stderr.flush();
 }
 
@@ -484,6 +500,6 @@ mod tests {
 
         assert!(ui.render_json(&message).contains("status grove"));
         assert!(ui.render_json(&file).contains(TEXT));
-        assert_eq!(ui.render_text(&file), TEXT);
+        assert_eq!(ui.render_text(&file.text), TEXT);
     }
 }

@@ -15,7 +15,8 @@ pub use self::line::WaitKind;
 pub(crate) use self::line::format_coarse_duration;
 use crate::sanitize;
 use crate::ui::interrupt::{CtrlCHandlerState, InterruptedCommandHint};
-use crate::ui::print_stderr;
+use crate::ui::wrap::wrap;
+use crate::ui::{print_stderr, terminal};
 
 /// A progress reporter with one line per node.
 pub struct ProgressReporter {
@@ -92,7 +93,7 @@ impl ProgressReporter {
             }
             ProgressDisplayMode::Spinners(spinners) if line.text().is_empty() => spinners.lock().remove(node),
             ProgressDisplayMode::Spinners(spinners) => {
-                let text = sanitize::text(line.text()).into_owned();
+                let text = spinner_message(node, line.text(), terminal::width_of(std::io::stderr()));
                 spinners.lock().get_or_create(node, SPINNER_TEMPLATE).set_message(text);
             }
         }
@@ -100,7 +101,7 @@ impl ProgressReporter {
 
     /// Prints a line about `node` that no later status replaces.
     pub fn print_line(&self, node: &str, message: &str) {
-        let print = || print_stderr(&format!("{node}  {}", sanitize::line(message)), "\n");
+        let print = || print_stderr(format!("{node}  {}", sanitize::line(message)), "\n");
         match &self.mode {
             ProgressDisplayMode::Silent => {}
             ProgressDisplayMode::Lines => print(),
@@ -159,6 +160,20 @@ impl ProgressReporter {
     }
 }
 
+/// Returns what a spinner shows between its symbol and its time. It is wrapped, because the cause of a wait comes last.
+fn spinner_message(node: &str, status: &str, width: Option<usize>) -> String {
+    // The margin stands for the symbol.
+    let line = sanitize::text(&format!("  {node}  {status}")).into_owned();
+    let Some(width) = width.map(|width| width - SPINNER_TIME_WIDTH) else {
+        return line.trim_start().to_owned();
+    };
+
+    let wrapped = wrap("", &line, width);
+    let last_line = wrapped.lines().last().unwrap_or_default();
+    let padding = width.saturating_sub(last_line.chars().count());
+    format!("{}{:padding$}", wrapped.trim_start(), "")
+}
+
 impl Drop for ProgressReporter {
     /// Removes the spinners of unfinished lines, which would otherwise stay in front of the command's result.
     fn drop(&mut self) {
@@ -213,5 +228,7 @@ impl ProgressBars {
 
 /// Only the first few transfers below this size get a plain line, because a forest can have hundreds of small streams.
 const SMALL_TRANSFER_BYTES: u64 = 8 << 20;
-const SPINNER_TEMPLATE: &str = "{spinner:.green} {prefix}  {wide_msg} {elapsed:>4.dim}";
+const SPINNER_TEMPLATE: &str = "{spinner:.green} {msg} {elapsed:>4.dim}";
+/// The columns that the time takes at the end of [`SPINNER_TEMPLATE`].
+const SPINNER_TIME_WIDTH: usize = 5;
 const TRANSFER_TEMPLATE: &str = "{prefix}  {bar:30.green} {bytes} of {total_bytes}, {eta} left";

@@ -50,14 +50,17 @@ impl SuggestionContext {
     pub(crate) fn adapt(&self, text: &str) -> String {
         let text = fill_placeholder(text, "FOREST", self.forest.as_deref().unwrap_or("FOREST"));
         let text = adapt_commands(&text, |command| self.adapt_to_provider(command.line));
-        adapt_commands(&link_docs(&text), |command| {
-            let arguments = command.line.strip_prefix("morpheus ")?;
-            let line = format!("{} {arguments}", self.program.as_deref().unwrap_or("morpheus"));
-            Some(match &self.config {
-                Some(path) => with_config_option(&line, path).into(),
-                None => line.into(),
-            })
-        })
+        adapt_commands(&link_docs(&text), |command| self.adapt_to_operator(command.line).map(Into::into))
+    }
+
+    /// Returns the command `line` in its adapted form. Where or when to run it follows as a comment.
+    pub(super) fn adapt_command(&self, line: &str) -> String {
+        let AdaptedCommand { line, remark } = self.adapt_to_provider(line).unwrap_or(line.to_owned().into());
+        let line = self.adapt_to_operator(&line).unwrap_or(line);
+        match remark {
+            Some(remark) => format!("{line}  # {}", self.adapt(&remark)),
+            None => line,
+        }
     }
 
     /// Adapts the commands in the messages of a JSON result.
@@ -80,6 +83,15 @@ impl SuggestionContext {
             }
             _ => {}
         }
+    }
+
+    fn adapt_to_operator(&self, line: &str) -> Option<String> {
+        let arguments = line.strip_prefix("morpheus ")?;
+        let line = format!("{} {arguments}", self.program.as_deref().unwrap_or("morpheus"));
+        Some(match &self.config {
+            Some(path) => with_config_option(&line, path),
+            None => line,
+        })
     }
 
     fn adapt_to_provider(&self, line: &str) -> Option<AdaptedCommand> {
@@ -115,15 +127,19 @@ mod tests {
 
     #[test]
     fn command_for_a_node_goes_through_morpheus_unless_the_node_was_set_up_by_hand() {
-        let message = for_node("run `forest-agent rejoin`\nnext: morpheus logs FOREST n2", "n2");
+        let message = for_node("run `forest-agent rejoin`", "n2");
         assert_eq!(
             context(ForestReach::Remote).adapt(&message),
-            "run `morpheus ssh grove n2 -- forest-agent rejoin`\nnext: morpheus logs grove n2"
+            "run `morpheus ssh grove n2 -- forest-agent rejoin`"
         );
-        assert_eq!(
-            context(ForestReach::Unmanaged).adapt(&message),
-            "run `sudo forest-agent rejoin` on n2\nnext: sudo journalctl -u forest-agent  # on n2"
-        );
+        assert_eq!(context(ForestReach::Unmanaged).adapt(&message), "run `sudo forest-agent rejoin` on n2");
+    }
+
+    #[test]
+    fn command_on_a_line_of_its_own_says_in_a_comment_where_to_run_it() {
+        let adapt = |reach| context(reach).adapt_command("morpheus logs grove n2");
+        assert_eq!(adapt(ForestReach::Remote), "morpheus logs grove n2");
+        assert_eq!(adapt(ForestReach::Unmanaged), "sudo journalctl -u forest-agent  # on n2");
     }
 
     #[test]

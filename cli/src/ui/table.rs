@@ -6,8 +6,11 @@
 use comfy_table::{ContentArrangement, presets};
 use forest_core::streams::max_list_len;
 
-use super::wrap::wrap_after;
-use super::{pluralize, terminal};
+use super::colour::Colour;
+use super::pluralize;
+use super::terminal::Layout;
+use super::text::Text;
+use super::wrap::{wrap, wrap_after};
 use crate::sanitize;
 
 /// Number of spaces between two columns.
@@ -16,25 +19,37 @@ const COLUMN_GAP: u16 = 2;
 const MIN_WRAPPED_WIDTH: usize = 28;
 
 /// A table that has not been rendered yet.
-pub(crate) struct Table<'a> {
-    headings: Vec<&'a str>,
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Table {
+    headings: Vec<&'static str>,
     rows: Vec<Vec<String>>,
     /// The headings of the columns that may be dropped, the least important first.
-    optional: &'a [&'a str],
+    optional: &'static [&'static str],
     /// Number of leading columns that identify a row, and form the title of its block.
     key_columns: usize,
+    /// The heading of the column whose cells have the colour of their status.
+    status: Option<&'static str>,
 }
 
-impl<'a> Table<'a> {
+impl Table {
     /// Creates a table whose first column names each row. Each cell is sanitized and joined into one line.
-    pub(crate) fn new(headings: &[&'a str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
-        let cell = |text: &String| sanitize::text(&sanitize::line(text)).into_owned();
-        let rows = rows.into_iter().map(|row| row.iter().map(cell).collect()).collect();
-        Self { headings: headings.to_vec(), rows, optional: &[], key_columns: 1 }
+    pub(crate) fn new(headings: &[&'static str], rows: impl IntoIterator<Item = Vec<String>>) -> Self {
+        let rows = rows.into_iter().collect();
+        let mut table =
+            Self { headings: headings.to_vec(), rows, optional: &[], key_columns: 1, status: None };
+        table.map_cells(sanitize::line);
+        table
+    }
+
+    /// Replaces each cell with the sanitized result of `map`.
+    pub(super) fn map_cells(&mut self, map: impl Fn(&str) -> String) {
+        for cell in self.rows.iter_mut().flatten() {
+            *cell = sanitize::text(&map(cell)).into_owned();
+        }
     }
 
     /// Lets a narrow terminal omit the columns with these `headings`, in this order.
-    pub(crate) fn with_optional(self, headings: &'a [&'a str]) -> Self {
+    pub(crate) fn with_optional(self, headings: &'static [&'static str]) -> Self {
         Self { optional: headings, ..self }
     }
 
@@ -43,19 +58,25 @@ impl<'a> Table<'a> {
         Self { key_columns: count, ..self }
     }
 
-    /// Like [`Self::render`], but counts the rows that would make the table too long.
-    pub(crate) fn render_short(mut self) -> String {
+    /// Declares that the column with this `heading` has statuses, such as `pass`.
+    pub(crate) fn with_status(self, heading: &'static str) -> Self {
+        Self { status: Some(heading), ..self }
+    }
+
+    /// Returns the table, with a count in place of the rows that would make it too long.
+    pub(crate) fn shortened(mut self) -> Text {
         let omitted = self.rows.len().saturating_sub(max_list_len());
         self.rows.truncate(max_list_len());
-        match omitted {
-            0 => self.render(),
-            _ => format!("{}\nand {omitted} more, which -v shows", self.render()),
+        let mut text = Text::from(self);
+        if omitted > 0 {
+            text.push(format!("and {omitted} more, which -v shows"));
         }
+        text
     }
 
     /// Renders the table for the terminal, or in full if there is none.
-    pub(crate) fn render(mut self) -> String {
-        let Some(width) = terminal::table_width() else { return self.render_grid() };
+    pub(super) fn render(mut self, layout: Layout) -> String {
+        let width = layout.width.filter(|_| !layout.shows_whole_tables).unwrap_or(usize::MAX);
 
         let mut dropped = 0;
         for heading in self.optional {
@@ -65,7 +86,10 @@ impl<'a> Table<'a> {
             dropped += usize::from(self.remove_column(heading));
         }
 
-        let text = self.render_wrapped_grid(width).unwrap_or_else(|| self.render_blocks(width));
+        let text = match self.render_wrapped_grid(width) {
+            Some(grid) => self.paint_statuses(grid, layout).join("\n"),
+            None => self.render_blocks(width, layout),
+        };
         match dropped {
             0 => text,
             _ => format!("{text}\n(-v shows {})", pluralize(dropped, "more column")),
@@ -82,9 +106,21 @@ impl<'a> Table<'a> {
         true
     }
 
-    fn render_grid(&self) -> String {
-        let lines = self.align(self.headings.len());
-        lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n")
+    /// Returns the heading and each row.
+    fn render_grid(&self) -> Vec<String> {
+        self.align(self.headings.len()).iter().map(|line| line.trim_end().to_owned()).collect()
+    }
+
+    /// Colours the statuses in the heading and the rows of a `grid`.
+    fn paint_statuses(&self, mut grid: Vec<String>, layout: Layout) -> Vec<String> {
+        let Some(column) = self.headings.iter().position(|heading| Some(*heading) == self.status) else {
+            return grid;
+        };
+        for ((line, start), row) in grid.iter_mut().zip(self.align(column)).skip(1).zip(&self.rows) {
+            let cell = start.len()..start.len() + row[column].len();
+            *line = layout.paint(std::mem::take(line), cell, Colour::of_status(&row[column]));
+        }
+        grid
     }
 
     /// Returns the heading and each row with their first `count` cells, each of which is padded to the start of the next.
@@ -100,7 +136,7 @@ impl<'a> Table<'a> {
     }
 
     /// Returns the grid if it fits into `width`, if necessary with its last column wrapped.
-    fn render_wrapped_grid(&self, width: usize) -> Option<String> {
+    fn render_wrapped_grid(&self, width: usize) -> Option<Vec<String>> {
         let grid = self.render_grid();
         if fits(&grid, width) {
             return Some(grid);
@@ -120,37 +156,39 @@ impl<'a> Table<'a> {
             lines.push(wrap_after(start, cell, indent, width).trim_end().to_owned());
         }
 
-        let text = lines.join("\n");
-        fits(&text, width).then_some(text)
+        fits(&lines, width).then_some(lines)
     }
 
-    fn render_blocks(&self, width: usize) -> String {
+    fn render_blocks(&self, width: usize, layout: Layout) -> String {
         let labels = &self.headings[self.key_columns..];
         let label_width = labels.iter().map(|label| label.len()).max().unwrap_or_default();
 
         let mut lines = Vec::new();
         for row in &self.rows {
             let (keys, values) = row.split_at(self.key_columns);
-            lines.push(keys.join(" "));
+            lines.push(wrap("", &keys.join(" "), width));
             for (label, value) in labels.iter().zip(values).filter(|(_, value)| !value.is_empty()) {
                 let has_label = labels.len() > 1 && !label.is_empty();
                 let start = if has_label { format!("  {label:label_width$}  ") } else { "  ".to_owned() };
-                lines.push(wrap_after(&start, value, start.len(), width));
+                let line = wrap_after(&start, value, start.len(), width);
+                let colour = Colour::of_status(value).filter(|_| Some(*label) == self.status);
+                let cell = line.len().saturating_sub(value.len())..line.len();
+                lines.push(layout.paint(line, cell, colour));
             }
         }
         lines.join("\n")
     }
 }
 
-fn fits(text: &str, width: usize) -> bool {
-    text.lines().all(|line| line.chars().count() <= width)
+fn fits(rows: &[String], width: usize) -> bool {
+    rows.iter().flat_map(|row| row.lines()).all(|line| line.chars().count() <= width)
 }
 
 /// Replaces the `lines` that would make a list too long with one that counts them.
-pub(crate) fn shorten(mut lines: impl Iterator<Item = String>) -> Vec<String> {
+pub(crate) fn shorten<T: From<String>>(mut lines: impl Iterator<Item = T>) -> Vec<T> {
     let mut shown: Vec<_> = lines.by_ref().take(max_list_len()).collect();
     if let rest @ 1.. = lines.count() {
-        shown.push(format!("and {rest} more, which -v shows"));
+        shown.push(format!("and {rest} more, which -v shows").into());
     }
     shown
 }
@@ -166,7 +204,7 @@ mod tests {
     fn render_nodes(width: usize, address: &str, remark: &str) -> String {
         let row = ["node-1", "2.15.1", address, remark].map(str::to_owned).to_vec();
         let table = Table::new(&["node", "version", "address", "remark"], [row]).with_optional(&["version"]);
-        terminal::simulate(width, || table.render())
+        table.render(Layout::of_width(width))
     }
 
     #[test]
@@ -179,6 +217,20 @@ mod tests {
             render_nodes(32, "10.0.0.1", "up"),
             "NODE    ADDRESS   REMARK\nnode-1  10.0.0.1  up\n(-v shows 1 more column)"
         );
+    }
+
+    #[test]
+    fn only_the_status_column_is_coloured() {
+        let row =
+            ["failed", "pass", "a remark that is longer than a narrow terminal"].map(str::to_owned).to_vec();
+        let table = Table::new(&["node", "health", "remark"], [row]).with_status("health");
+        // These widths give a block, a wrapped last column and the whole grid.
+        for width in [30, 45, 80] {
+            let text = table.clone().render(Layout { has_colour: true, ..Layout::of_width(width) });
+            assert!(text.contains("  \u{1b}[32mpass\u{1b}[0m"), "{text:?}");
+            assert_eq!(text.matches('\u{1b}').count(), 2, "{text:?}");
+            assert_eq!(sanitize::text(&text), table.clone().render(Layout::of_width(width)));
+        }
     }
 
     #[test]

@@ -1,38 +1,23 @@
-//! Warnings, which stand out in colour and are repeated when a long command ends.
+//! Warnings, which are repeated when a long command ends.
 //!
 //! Their state is global, as stderr is, because code without a [`super::Ui`] prints warnings too.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_basics::build::link_docs;
 
-use super::{colour, print_stderr};
+use super::print_stderr;
+use super::text::Text;
 
 /// Time after which the operator is assumed to have looked away, or a warning to have scrolled out of sight.
 const REPEAT_DELAY: Duration = Duration::from_secs(10);
 
-static IS_COLOURED: AtomicBool = AtomicBool::new(false);
 static PRINTED: Mutex<Vec<(Instant, String)>> = Mutex::new(Vec::new());
-
-pub(super) fn set_coloured(is_coloured: bool) {
-    IS_COLOURED.store(is_coloured, Ordering::Relaxed);
-}
-
-/// Colours the warnings in sanitized `text`, if stderr supports that.
-pub(super) fn highlight(text: &str) -> String {
-    if IS_COLOURED.load(Ordering::Relaxed) { colour::colourize_warnings(text) } else { text.to_owned() }
-}
-
-/// Returns `message` with the label of a warning.
-pub(crate) fn label(message: &str) -> String {
-    format!("warning:  {message}")
-}
 
 /// Prints a warning to stderr, whatever the output format is.
 pub(crate) fn print(message: &str) {
-    print_stderr(&label(&link_docs(message)), "\n");
+    print_stderr(Text::warning(link_docs(message)), "\n");
     remember(message);
 }
 

@@ -188,7 +188,7 @@ pub(crate) fn run_at_terminal_of_width(
     unlockpt(&controller).expect("failed to unlock the pseudoterminal");
     let terminal =
         ioctl_tiocgptpeer(&controller, flags).expect("failed to open the child's side of the pseudoterminal");
-    let size = Winsize { ws_row: 0, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+    let size = Winsize { ws_row: 24, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
     tcsetwinsize(&terminal, size).expect("failed to set the size of the pseudoterminal");
     let copy = || terminal.try_clone().expect("failed to clone a file descriptor");
     let mut child =

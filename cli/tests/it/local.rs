@@ -6,7 +6,9 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::kit::{TempHome, kill, kill_and_reap, run_at_terminal, run_command, wait_until};
+use crate::kit::{
+    TempHome, kill, kill_and_reap, run_at_terminal, run_at_terminal_of_width, run_command, wait_until,
+};
 use crate::schema::assert_matches_schema;
 
 #[test]
@@ -112,6 +114,22 @@ fn agent_exit_during_cluster_creation_is_reported_immediately_with_its_last_log_
     let output = run_command(plant.env("FAKE_EXIT", "grove-node-1")).assert_exit_code(4).json();
     assert_eq!(output["nodes"][0]["status"], "exited");
     assert!(output["error"]["message"].as_str().unwrap().contains("FAKE_EXIT is set"), "{output}");
+}
+
+#[test]
+fn spinner_shows_its_whole_reason_at_45_columns() {
+    const ERASE_LINE: &str = "\u{1b}[2K";
+    let home = TempHome::new();
+    let mut plant = home.plant_command(&["--name", "grove", "--yes"]);
+    plant.env("FAKE_EXIT", "grove-node-1").env("TERM", "xterm").env("NO_COLOR", "1");
+
+    let (_, output) = run_at_terminal_of_width(plant, 45, "");
+
+    let spinner = output.split(ERASE_LINE).find(|frame| frame.contains("the agent exited")).unwrap();
+    let words: Vec<_> = spinner.split_whitespace().collect();
+    assert!(words.join(" ").contains("exiting because FAKE_EXIT is set"), "{spinner:?}");
+    assert!(!spinner.contains("error:"), "no spinner was drawn: {output:?}");
+    assert!(spinner.lines().skip(1).all(|line| line.starts_with("    ")), "{spinner:?}");
 }
 
 #[test]

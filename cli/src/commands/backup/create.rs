@@ -30,7 +30,7 @@ use crate::transport::rpc::RpcFileAccess;
 use crate::ui::interrupt::InterruptedCommandHint;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::Table;
-use crate::ui::{CliCommandResult, CommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, Text, pluralize};
 
 /// Arguments of `morpheus backup create`.
 #[derive(Debug, Args)]
@@ -179,21 +179,22 @@ fn build_output(manifest: &BackupManifest, path: &str, cx: &CliCommandContext<'_
         ]
     });
 
-    let mut lines = vec![format!("created backup {} with {}", backup.id, pluralize(streams.len(), "stream"))];
+    let mut lines =
+        Text::from(format!("created backup {} with {}", backup.id, pluralize(streams.len(), "stream")));
     if !streams.is_empty() {
         lines.push(
             Table::new(&["stream", "messages", "consumers", "size", "new", "result"], rows)
                 .with_optional(&["new", "consumers", "size"])
-                .render_short(),
+                .shortened(),
         );
     }
-    lines.push(format!("\npath:     {path}"));
-    lines.push(format!("note:     {}", operator_key::backup_key_notice(cx.config_path, cx.env)));
-    lines.extend(backup.damage_warning().map(|warning| format!("warning:  {}", sanitize::line(&warning))));
-    lines.extend(omission_lines(backup));
+    lines.push_paragraph(Text::field("path", path));
+    lines.push(Text::note(operator_key::backup_key_notice(cx.config_path, cx.env)));
+    lines.extend(backup.damage_warning().map(|warning| Text::warning(sanitize::line(&warning))));
+    lines.push(omission_lines(backup));
 
     let error = backup.incompleteness().map(CliError::from);
     let output =
         BackupCreateOutput { backup, path, streams, error: error.as_ref().map(CliError::to_reported) };
-    CliCommandResult::new(&output, lines.join("\n")).with_error(error)
+    CliCommandResult::new(&output, lines).with_error(error)
 }

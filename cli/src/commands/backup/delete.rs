@@ -97,7 +97,7 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
         opened.locate().await.commit_acknowledgement(AcknowledgedLoss::Backup).await?;
     }
 
-    report.add_line(&format!("deleted {}", pluralize(ids.len(), "backup")));
+    report.add_line(format!("deleted {}", pluralize(ids.len(), "backup")));
     Ok(report.into_result())
 }
 

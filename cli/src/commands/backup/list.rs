@@ -24,7 +24,7 @@ use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust, operator_identity};
 use crate::sanitize;
 use crate::ui::table::Table;
-use crate::ui::{CliCommandResult, CommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, Text, pluralize};
 
 /// Arguments of `morpheus backup list`.
 #[derive(Debug, Args)]
@@ -125,37 +125,37 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
     }
 
     let path = repository.display_path("");
-    let mut lines = vec![format!("{} in {path}", pluralize(backups.len(), "backup"))];
+    let mut lines = Text::from(format!("{} in {path}", pluralize(backups.len(), "backup")));
     if !backups.is_empty() {
         lines.push(render_backups(&backups, &missing_files));
     }
 
     let overlapping = InstancePeriods::new(&catalog, &trust).overlapping();
     if !overlapping.is_empty() {
-        lines.push(format!(
-            "warning:  the instances {} are different forests of this name, which have run at the same time",
+        lines.push(Text::warning(format!(
+            "the instances {} are different forests of this name, which have run at the same time",
             sanitize::line(&format_name_list(&overlapping))
-        ));
+        )));
         if let Some(own) = trust.current_instance() {
-            lines.push(format!("note:     this machine manages instance {own}"));
+            lines.push(Text::note(format!("this machine manages instance {own}")));
         }
     }
     if let Some((id, paths)) = missing_files.last_key_value() {
-        lines.push(format!(
-            "warning:  backup {id} lacks {}, starting with {}; check that nothing else deletes files there, such as a \
+        lines.push(Text::warning(format!(
+            "backup {id} lacks {}, starting with {}; check that nothing else deletes files there, such as a \
              bucket's age rule. The next backup copies the missing messages again",
             pluralize(paths.len(), "file"),
             paths[0]
-        ));
+        )));
     }
     lines.extend(revoked.iter().map(|BackupSummary { id, node_id, .. }| {
-        format!("warning:  backup {id} is by the revoked node {node_id}, and requires --accept-revoked")
+        Text::warning(format!("backup {id} is by the revoked node {node_id}, and requires --accept-revoked"))
     }));
-    lines.extend(unreadable.iter().map(|backup| format!("warning:  {}", backup.problem)));
+    lines.extend(unreadable.iter().map(|backup| Text::warning(&backup.problem)));
 
     Ok(CliCommandResult::new(
         &BackupListOutput { forest_id: &args.forest.id, path, backups, revoked, unreadable, missing_files },
-        lines.join("\n"),
+        lines,
     ))
 }
 
@@ -173,7 +173,7 @@ fn require_known_forest(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result
 }
 
 /// Renders the table, which names each backup's instance if there are several.
-fn render_backups(backups: &[BackupSummary], missing_files: &BTreeMap<String, Vec<String>>) -> String {
+fn render_backups(backups: &[BackupSummary], missing_files: &BTreeMap<String, Vec<String>>) -> Table {
     let has_several_instances = backups.iter().any(|backup| backup.instance != backups[0].instance);
     let mut header = vec!["id", "age", "kind", "streams", "messages", "size", "new", "contents"];
     if has_several_instances {
@@ -187,7 +187,7 @@ fn render_backups(backups: &[BackupSummary], missing_files: &BTreeMap<String, Ve
         }
         row
     });
-    Table::new(&header, rows).with_optional(&["new", "messages", "size", "streams", "kind"]).render()
+    Table::new(&header, rows).with_optional(&["new", "messages", "size", "streams", "kind"])
 }
 
 fn table_row(backup: &BackupSummary, lacks_files: bool) -> Vec<String> {

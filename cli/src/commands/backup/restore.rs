@@ -168,9 +168,7 @@ impl RestoreOperation<'_> {
             report.fail(gaps);
         }
         if content.stream.is_empty() {
-            for line in omission_lines(backup) {
-                report.add_line(&line);
-            }
+            report.add_line(omission_lines(backup));
         }
 
         let RestoreReport { streams, safety_backup } = &change.executor.results.tasks.restored;

@@ -36,7 +36,7 @@ use crate::observe::backup::{BackupContentArgs, BackupForestArg, LATEST, OpenedB
 use crate::record::artifacts::NodeBinaryKind;
 use crate::transport::rpc::{self, RpcFileAccess};
 use crate::ui::table::Table;
-use crate::ui::{CliCommandResult, CommandResult, pluralize};
+use crate::ui::{CliCommandResult, CommandResult, Text, pluralize};
 
 /// Arguments of `morpheus backup verify`.
 #[derive(Debug, Args)]
@@ -235,22 +235,22 @@ impl VerifyBackupArgs {
             "restored correctly"
         };
         let mut lines =
-            vec![format!("backup {id}: {sound} of {} {outcome}", pluralize(streams.len(), "stream"))];
+            Text::from(format!("backup {id}: {sound} of {} {outcome}", pluralize(streams.len(), "stream")));
         if !streams.is_empty() {
             lines.push(
                 Table::new(&["stream", "messages", "consumers", "result"], rows)
                     .with_optional(&["consumers", "messages"])
-                    .render_short(),
+                    .shortened(),
             );
         }
-        lines.extend(opened.author_note().map(|note| format!("note:     {note}")));
-        lines.extend(omission_lines(backup));
+        lines.extend(opened.author_note().map(Text::note));
+        lines.push(omission_lines(backup));
         let other_signer = other_signer.map(ToString::to_string);
         if let Some(key) = &other_signer {
-            lines.push(format!(
-                "warning:  the spec names the signer {key}, which is not a current operator key, so it was not checked; \
+            lines.push(Text::warning(format!(
+                "the spec names the signer {key}, which is not a current operator key, so it was not checked; \
                  you need --signer to check it or to recreate the forest"
-            ));
+            )));
         }
 
         let output = BackupVerifyOutput {
@@ -260,6 +260,6 @@ impl VerifyBackupArgs {
             other_signer,
             error: error.as_ref().map(CliError::to_reported),
         };
-        CliCommandResult::new(&output, lines.join("\n")).with_error(error)
+        CliCommandResult::new(&output, lines).with_error(error)
     }
 }

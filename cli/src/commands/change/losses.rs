@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use super::{Change, ChangeReport};
 use crate::observe::lost_streams::LostStreamBackups;
 use crate::plan::summary::PlanSummary;
+use crate::ui::Text;
 
 impl Change<'_> {
     pub(super) fn note_backups_of_losses(&self, summary: &mut PlanSummary) {
@@ -44,7 +45,7 @@ impl Change<'_> {
         };
 
         for sentence in sentences {
-            report.add_line(&format!("note:     {sentence}"));
+            report.add_line(Text::note(&sentence));
             if !report.plan.notes.contains(&sentence) {
                 report.plan.notes.push(sentence);
             }

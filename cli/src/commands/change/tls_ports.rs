@@ -8,6 +8,7 @@ use crate::clients::https_urls::HttpsUrls;
 use crate::commands::change::{Change, ChangeReport, ChangeResult};
 use crate::execute::certificates::{CertificateDemand, verify_certificates};
 use crate::plan::Plan;
+use crate::ui::Text;
 
 /// The results of `apply` for a forest with TLS ports.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -27,7 +28,7 @@ impl Change<'_> {
         match verify_certificates(&self.executor, demand).boxed_local().await {
             Ok(notes) => {
                 for note in notes {
-                    report.add_line(&format!("note:     {note}"));
+                    report.add_line(Text::note(&note));
                     report.plan.notes.push(note);
                 }
             }
@@ -51,9 +52,7 @@ impl Change<'_> {
             probes = self.executor.forest.probe_all().await;
         }
         let https_urls = HttpsUrls::of(spec, &probes);
-        for line in https_urls.lines() {
-            report.add_line(&line);
-        }
+        report.add_line(https_urls.lines());
         report.details = serde_json::json!(ApplyOutput { https_urls });
     }
 }

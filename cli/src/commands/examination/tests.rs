@@ -17,6 +17,7 @@ use crate::transport::probe::samples::{
     NOW, fail_engine, healthy_probe, kill_node, mark_unreachable_on_peers, node, report_mut, set_check,
 };
 use crate::transport::probe::{NodeProbeError, liveness};
+use crate::ui::Text;
 use crate::ui::terminal::assert_terminals_match_golden_file;
 
 /// Returns the state of an ssh forest whose machines morpheus cannot start.
@@ -258,7 +259,7 @@ fn machine_that_knows_an_earlier_forest_is_advised_neither_to_repair_nor_to_rest
     let mut view = state(&probes);
     view.nodes[0].machine = MachineState::KeyLost;
 
-    let text = doctor::render(&view, &diagnose_known_forest(&view), &[], false);
+    let text = doctor::render(&view, &diagnose_known_forest(&view), &[], false).to_string();
     assert!(text.contains("everything-is-lost"), "{text}");
 
     view.is_view_doubtful = true;
@@ -271,7 +272,7 @@ fn machine_that_knows_an_earlier_forest_is_advised_neither_to_repair_nor_to_rest
     ));
 
     let diagnosis = diagnose_known_forest(&view);
-    let text = doctor::render(&view, &diagnosis, &[], false);
+    let text = doctor::render(&view, &diagnosis, &[], false).to_string();
     assert_eq!(diagnosis.problems.len(), 1, "{text}");
     assert!(diagnosis.problems[0].remedy.next.contains("auth operator trust"), "{text}");
     assert!(!text.contains("everything-is-lost"), "{text}");
@@ -544,13 +545,11 @@ fn status_and_doctor_explain_the_most_common_faults_on_a_phone_and_in_a_small_wi
         let report = StatusReport::new(&state, &diagnosis, &probes);
         let status = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes: &probes };
         assert_eq!(diagnosis.problems.len(), 1, "{diagnosis:#?}");
-        assert_terminals_match_golden_file(&format!("fault-{name}"), || {
-            format!(
-                "$ morpheus status grove\n{}\n\n$ morpheus doctor grove\n{}",
-                status.render(Vec::new(), false),
-                doctor::render(&state, &diagnosis, &[], false),
-            )
-        });
+        let mut text =
+            Text::from_iter([Text::verbatim("$ morpheus status grove"), status.render(Vec::new(), false)]);
+        text.push_paragraph(Text::verbatim("$ morpheus doctor grove"));
+        text.push(doctor::render(&state, &diagnosis, &[], false));
+        assert_terminals_match_golden_file(&format!("fault-{name}"), &text);
     }
 }
 
@@ -572,7 +571,8 @@ fn status_shows_the_events_of_nimsforest_and_names_its_crash_once() {
     let report = StatusReport::new(&state, &diagnosis, &probes);
 
     let text = StatusView { state: &state, diagnosis: &diagnosis, report: &report, probes: &probes }
-        .render(Vec::new(), false);
+        .render(Vec::new(), false)
+        .to_string();
 
     assert!(text.contains("10 accepted, 7 finished, 2 waiting, 1 parked"), "{text}");
     assert_eq!(text.matches("signal 9").count(), 1, "{text}");
@@ -683,7 +683,7 @@ fn doctor_mentions_a_restore_only_when_every_node_is_down() {
     for index in 0..3 {
         kill_node(&mut probes, index);
         let state = state(&probes);
-        let text = doctor::render(&state, &diagnose(&state), &[], false);
+        let text = doctor::render(&state, &diagnose(&state), &[], false).to_string();
         assert_eq!(text.contains("restore a backup"), index == 2, "{text}");
     }
 }

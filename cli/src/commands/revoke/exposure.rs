@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::commands::user::permissions::add_command;
 use crate::record::node_number;
+use crate::ui::Text;
 
 /// A secret that someone who is no longer trusted may know.
 #[derive(Debug, Serialize, JsonSchema)]
@@ -148,11 +149,11 @@ pub(in crate::commands) fn list(document: &ForestDocument, insider: FormerInside
 }
 
 /// Returns the list for people. `name` is that of the node or the operator.
-pub(in crate::commands) fn render(name: &str, exposed: &[ExposedSecret]) -> String {
-    let mut lines = vec![format!("{name} could have seen:")];
+pub(in crate::commands) fn render(name: &str, exposed: &[ExposedSecret]) -> Text {
+    let mut lines = Text::from(format!("{name} could have seen:"));
     for ExposedSecret { secret, advice, commands } in exposed {
         lines.push(format!("  - {secret}: {advice}"));
-        lines.extend(commands.iter().map(|command| format!("      {command}")));
+        lines.extend(commands.iter().map(|command| Text::verbatim(format!("      {command}"))));
     }
-    lines.join("\n")
+    lines
 }

@@ -7,22 +7,25 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
+use crate::ui::Text;
 
 /// The longest time between a crash of the engine and the moment at which the feeder reports it as an exit.
 const NOTICE_DELAY: SignedDuration = SignedDuration::from_secs(5);
 
-pub(super) fn render(summary: ApplicationSummary<'_>, now: Timestamp) -> String {
+pub(super) fn render(summary: ApplicationSummary<'_>, now: Timestamp) -> Text {
     let age = |time| format_duration(seconds_since(time, now));
-    let mut lines = Vec::new();
+    let mut lines = Text::default();
     if let Some(counts) = summary.counts {
         let by_state = counts.by_state.map(|(state, count)| format!("{count} {state}"));
-        lines.push(format!("events:   {} (in a run of {})", by_state.join(", "), age(counts.since)));
+        let events = format!("{} (in a run of {})", by_state.join(", "), age(counts.since));
+        lines.push(Text::field("events", events));
     }
     if let Some(NimsforestFailure { time, message }) = summary.last_failure {
         // It may quote a sender, whose backticks must not be displayed as a command.
-        lines.push(format!("failure:  {} ago: {}", age(*time), sanitize::line(message).replace('`', "'")));
+        let failure = format!("{} ago: {}", age(*time), sanitize::line(message).replace('`', "'"));
+        lines.push(Text::field("failure", failure));
     }
-    lines.join("\n")
+    lines
 }
 
 /// Returns whether the `last_failure` or the notice of an exit already names the last crash of the probed node's engine.

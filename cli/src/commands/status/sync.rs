@@ -7,10 +7,11 @@ use forest_core::nats::jetstream_config::{JetStreamSection, JetStreamSyncPolicy}
 
 use crate::sanitize;
 use crate::transport::probe::NodeProbeResult;
+use crate::ui::Text;
 
 /// Returns the line for the probed nodes, or `None` if none of them reports its sync policy. Unless the output
 /// `is_verbose`, it also leaves out a policy that is at least as safe as the default.
-pub(super) fn summary(probes: &[NodeProbeResult], is_verbose: bool) -> Option<String> {
+pub(super) fn summary(probes: &[NodeProbeResult], is_verbose: bool) -> Option<Text> {
     let policies = probes.iter().filter_map(|probe| {
         let sync = probe.report()?.jetstream.as_ref()?.sync.as_deref()?;
         Some((probe.target.node.as_str(), sync))
@@ -26,7 +27,7 @@ pub(super) fn summary(probes: &[NodeProbeResult], is_verbose: bool) -> Option<St
     if !is_verbose && policies.clone().all(|(_, policy)| is_default(policy)) {
         return None;
     }
-    describe(policies, runs_nimsforest)
+    describe(policies, runs_nimsforest).map(|policies| Text::labelled("sync: ", policies))
 }
 
 /// Describes the (node, policy) pairs. The nodes are named only if their policies differ.
@@ -51,7 +52,7 @@ fn describe<'a>(policies: impl Iterator<Item = (&'a str, &'a str)>, runs_nimsfor
     } else {
         "a power failure can lose acknowledged messages"
     };
-    Some(format!("sync: {} ({meaning})", sanitize::line(&groups.join("; "))))
+    Some(format!("{} ({meaning})", sanitize::line(&groups.join("; "))))
 }
 
 #[cfg(test)]
@@ -64,11 +65,11 @@ mod tests {
         assert_eq!(line(&[], false), None);
         assert_eq!(
             line(&[("a", "always"), ("b", "always")], false).unwrap(),
-            "sync: always (messages in file streams are on disk when they are acknowledged)"
+            "always (messages in file streams are on disk when they are acknowledged)"
         );
         assert_eq!(
             line(&[("a", "always"), ("b", "2m"), ("c", "always")], false).unwrap(),
-            "sync: 2m on b; always on a, c (a power failure can lose acknowledged messages)"
+            "2m on b; always on a, c (a power failure can lose acknowledged messages)"
         );
         assert!(line(&[("a", "1s"), ("b", "always")], true).unwrap().contains("NimsForest's own server"));
         assert!(!line(&[("b", "always")], true).unwrap().contains("can lose"));

@@ -24,6 +24,7 @@ use crate::clients::client_endpoints::{ClientEndpoints, format_url};
 use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
+use crate::ui::Text;
 
 /// Timeout for a TCP connection to an ingress server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -116,25 +117,26 @@ impl ConnectionDetails {
     }
 
     /// Renders the details of the user `name`, one on each line.
-    pub(super) fn render(&self, name: &str) -> String {
-        let mut lines = vec![format!("servers:  {}", self.servers)];
-        lines.extend(self.private_servers.as_ref().map(|urls| format!("private:  {urls}")));
-        lines.extend(
-            self.key_file
-                .as_ref()
-                .map(|path| format!("key:      {} (secret; give it only to {name})", path.display())),
-        );
-        lines.extend(self.ca_file.as_ref().map(|path| format!("ca:       {}", path.display())));
-        lines.push(format!("tls name: {} (needed only with other addresses than these)", self.tls_name));
-        lines.extend(self.websocket_servers.as_ref().map(|urls| format!("ws:       {urls}")));
-        lines.extend(self.mqtt_servers.as_ref().map(|urls| format!("mqtt:     {urls}")));
+    pub(super) fn render(&self, name: &str) -> Text {
+        let mut lines = Text::field("servers", &self.servers);
+        lines.extend(self.private_servers.as_ref().map(|urls| Text::field("private", urls)));
+        if let Some(path) = &self.key_file {
+            lines.push(Text::field("key", format!("{} (secret; give it only to {name})", path.display())));
+        }
+        lines.extend(self.ca_file.as_ref().map(|path| Text::field("ca", path.display())));
+        let tls_name = format!("{} (needed only with other addresses than these)", self.tls_name);
+        lines.push(Text::field("tls name", tls_name));
+        lines.extend(self.websocket_servers.as_ref().map(|urls| Text::field("ws", urls)));
+        lines.extend(self.mqtt_servers.as_ref().map(|urls| Text::field("mqtt", urls)));
         if let Some(path) = &self.mqtt_password_file {
-            lines.push(format!("password: {} (secret; for MQTT, with the user name {name})", path.display()));
+            let file = format!("{} (secret; for MQTT, with the user name {name})", path.display());
+            lines.push(Text::field("password", file));
         }
         if let Some(path) = &self.leaf_config_file {
-            lines.push(format!("leaf:     `nats-server -c {}` (secret; contains the key)", path.display()));
+            let command = format!("`nats-server -c {}` (secret; contains the key)", path.display());
+            lines.push(Text::field("leaf", command));
         }
-        lines.join("\n")
+        lines
     }
 
     /// Logs in at each of the servers, as a client with these details would.

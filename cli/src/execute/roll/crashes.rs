@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::sanitize;
+use crate::ui::Text;
 
 /// An exit of a server that no agent had asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -22,17 +23,17 @@ pub(crate) struct ServerCrash {
 
 impl ServerCrash {
     /// Returns the line for a command's result.
-    pub(crate) fn render(&self, forest: &ForestId) -> String {
+    pub(crate) fn render(&self, forest: &ForestId) -> Text {
         let Self { node_id, server, exit } = self;
         let cause = match (exit.signal, exit.code) {
             (Some(signal), _) => format!(" (signal {signal})"),
             (None, Some(code)) => format!(" (exit code {code})"),
             (None, None) => String::new(),
         };
-        format!(
-            "warning:  the {} process on {node_id} crashed during the change{cause}; see `morpheus logs {forest} {node_id}`",
+        Text::warning(format!(
+            "the {} process on {node_id} crashed during the change{cause}; see `morpheus logs {forest} {node_id}`",
             sanitize::line(server)
-        )
+        ))
     }
 }
 

@@ -80,7 +80,7 @@ fn other_ca_is_a_change_of_the_settings_that_does_not_print_its_roots() {
 
     let plan = plan(&forest, &format!("{AUTO}\n{OTHER_CA}")).unwrap();
 
-    let text = plan.summary.render("grove", false);
+    let text = plan.summary.render("grove", false).to_string();
     assert!(text.contains("1 certificate (digest") && !text.contains("BEGIN"), "{text}");
     assert!(plan.summary.notes[0].contains("that CA's terms"), "{text}");
     let settings = SettingsChange { changes_ports: true, ..SettingsChange::default() };

@@ -169,7 +169,7 @@ fn resumed_rescue_does_not_claim_that_nothing_is_lost() {
     let mut summary = repair(&inspect(&killed_rescue()), &[]).unwrap().summary;
     summary.streams.get_or_insert_default();
 
-    let text = summary.render("grove", false);
+    let text = summary.render("grove", false).to_string();
 
     assert!(text.contains("may already have emptied"), "{text}");
     assert!(!text.contains("no stream or consumer loses data"), "{text}");

@@ -124,7 +124,7 @@ fn plan_says_when_leaders_will_change() {
         (1, "jetstream: { sync: 2m }", false),
         (3, "clients: { hostnames: [example.org] }", false),
     ] {
-        let text = plan(&ModelForest::of(nodes), keys).unwrap().summary.render("grove", false);
+        let text = plan(&ModelForest::of(nodes), keys).unwrap().summary.render("grove", false).to_string();
         assert_eq!(text.contains("leaders of streams and consumers will change"), is_expected, "{text}");
     }
 }

@@ -1,8 +1,8 @@
 //! Finds the commands in a message, so that they can be adapted to the reader. The module is pure.
 //!
 //! Most messages are written where the forest, its provider and the reader's command line are unknown, and many come
-//! from another machine. They therefore follow a convention: a command is in backticks, or is the rest of a line after
-//! a label such as `next:`, and `FOREST` stands for the forest's name. The program that prints a message completes it.
+//! from another machine. They therefore follow a convention: a command is in backticks, and `FOREST` stands for the
+//! forest's name. The program that prints a message completes it.
 //!
 //! The words around a command have no meaning here. A message that only names a command leaves out the program, as in
 //! "locked by `grow`".
@@ -15,8 +15,6 @@ use crate::nats::account::{DEFAULT_ACCOUNT, account_of, unqualified};
 
 /// The programs whose commands are recognized.
 const PROGRAMS: [&str; 3] = ["morpheus", "forest-agent", "nats"];
-/// The labels of lines that consist of a command.
-const LINE_LABELS: [&str; 7] = ["next", "try", "clients", "local", "health", "to resume", "to undo"];
 
 /// A command in a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,12 +62,6 @@ pub fn find_commands(text: &str) -> Vec<CommandInText<'_>> {
         for pair in backticks.windows(2) {
             add(pair[0] + 1, pair[1]);
         }
-        if let Some((label, rest)) = line.split_once(':')
-            && LINE_LABELS.contains(&label)
-            && backticks.is_empty()
-        {
-            add(line_end - rest.trim_start().len(), line_end);
-        }
         line_start = line_end + 1;
     }
     commands
@@ -81,13 +73,9 @@ pub fn adapt_commands(text: &str, adapt: impl Fn(&CommandInText<'_>) -> Option<A
     // Working backwards keeps the positions of the remaining commands valid.
     for command in find_commands(text).into_iter().rev() {
         let Some(AdaptedCommand { line, remark }) = adapt(&command) else { continue };
-        let end = command.range.end;
-        match remark {
-            Some(remark) if text[end..].starts_with('`') => {
-                adapted.insert_str(end + 1, &format!(" {remark}"));
-            }
-            Some(remark) => adapted.insert_str(end, &format!("  # {remark}")),
-            None => {}
+        if let Some(remark) = remark {
+            // The remark follows the closing backtick.
+            adapted.insert_str(command.range.end + 1, &format!(" {remark}"));
         }
         adapted.replace_range(command.range, &line);
     }
@@ -233,10 +221,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_found_in_backticks_and_after_labels() {
+    fn commands_are_found_only_in_backticks() {
         let text = "locked by `grow`; set `address`, or run `morpheus list`\nnext:  morpheus config check\nnote: morpheus waits";
         let found: Vec<_> = find_commands(text).iter().map(|command| command.line).collect();
-        assert_eq!(found, ["morpheus list", "morpheus config check"]);
+        assert_eq!(found, ["morpheus list"]);
     }
 
     #[test]

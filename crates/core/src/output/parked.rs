@@ -74,22 +74,27 @@ impl ParkedEvent {
 }
 
 impl ParkedEventsOutput {
-    /// Returns the result of `action` as text. `table` renders the rows of a list.
+    /// Returns the rows of the table with which the result of `action` begins, if it has one.
     #[must_use]
-    pub fn describe(&self, action: ParkedAction, table: impl FnOnce(Vec<[String; 4]>) -> String) -> String {
+    pub fn table_rows(&self, action: ParkedAction) -> Option<impl Iterator<Item = [String; 4]>> {
+        (action == ParkedAction::List && self.count > 0)
+            .then(|| self.events.iter().map(ParkedEvent::table_row))
+    }
+
+    /// Returns the lines of the result of `action` that follow any table.
+    #[must_use]
+    pub fn describe(&self, action: ParkedAction) -> Vec<String> {
         let count = format_count(self.count, "event");
-        let listed = match action {
-            _ if self.count == 0 => return "no event is parked".to_owned(),
-            ParkedAction::Replay => return format!("put {count} back in the queue"),
-            ParkedAction::Discard => return format!("discarded {count}"),
-            ParkedAction::List => table(self.events.iter().map(ParkedEvent::table_row).collect()),
-            ParkedAction::Show => {
-                self.events.iter().map(ParkedEvent::describe).collect::<Vec<_>>().join("\n")
-            }
+        let mut lines = match action {
+            _ if self.count == 0 => return vec!["no event is parked".to_owned()],
+            ParkedAction::Replay => return vec![format!("put {count} back in the queue")],
+            ParkedAction::Discard => return vec![format!("discarded {count}")],
+            ParkedAction::List => Vec::new(),
+            ParkedAction::Show => self.events.iter().map(ParkedEvent::describe).collect(),
         };
-        match self.count.saturating_sub(self.events.len() as u64) {
-            0 => listed,
-            more => format!("{}\nand {more} more", listed.trim_end()),
+        if let more @ 1.. = self.count.saturating_sub(self.events.len() as u64) {
+            lines.push(format!("and {more} more"));
         }
+        lines
     }
 }

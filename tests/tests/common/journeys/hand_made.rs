@@ -111,6 +111,8 @@ pub(super) fn forget_a_dead_node_and_start_another(journey: &mut Journey) {
     assert!(members.len() == 3 && !members.contains(&dead), "{members:?}");
 }
 
+/// This can fail on an overloaded machine. If the meta group has no leader for two minutes, the move stalls, and the agent
+/// rightly refuses to leave.
 pub(super) fn leave_with_the_single_replica(journey: &mut Journey) {
     let forest = &mut journey.forest;
     let leaving = forest.leader_of(SINGLE_STREAM);

@@ -129,6 +129,8 @@ pub(super) fn restarted_survivor_needs_a_restore(journey: &mut Journey) {
     forest.apply("").assert_exit_code(0);
 }
 
+/// This fails with `leave_streams` if the second node dies while a stream grows from one replica, before the survivor has its
+/// consumer. The stream then keeps changing its replicas after the rescue, which docs/reference/limits.md lists as a problem.
 pub(super) fn rescue_finishes_a_revocation(journey: &mut Journey) {
     let forest = &mut journey.forest;
     let nodes = forest.nodes();

@@ -332,8 +332,12 @@ async fn gap_is_closed_under_a_leader_that_removes_messages_without_responding()
     leave_first_server_in_recovery_mode(&mut cluster, &["ORDERS"]).await;
     let api = cluster.client(1).await;
     lead_from_first_server(&api, "ORDERS").await;
-    let purge = api.jetstream_request("STREAM.PURGE.ORDERS", &json!({"filter": "none"})).await;
-    assert!(matches!(purge.unwrap_err().cause, NatsRequestErrorCause::TimedOut(_)));
+    // Right after the transfer, the request can fail for another reason.
+    until("the leader does not respond to a purge", async || {
+        let error = api.jetstream_request("STREAM.PURGE.ORDERS", &json!({"filter": "none"})).await.err()?;
+        matches!(error.cause, NatsRequestErrorCause::TimedOut(_)).then_some(())
+    })
+    .await;
 
     close_gap(&api, "ORDERS", &[]).await.unwrap();
 

@@ -35,6 +35,7 @@ fn agent_mirrors_its_firewall_rules_into_ufw_and_removes_them_when_management_is
     wait_for_peer(&second);
     assert_ne!(ufw.rules(), before.1);
 
+    // On an overloaded machine, a `ufw allow` that has timed out can finish after the removal, and its rule then stays.
     disable_firewall_management(&mut first);
     let remaining = || (fixture.ruleset(), ufw.rules());
     wait_for_value("the original firewall rules are restored", remaining, |remaining| *remaining == before);

@@ -54,6 +54,7 @@ pub(super) fn run(
     print_observation("share outage detected after", format!("{:.1?}", started_at.elapsed()));
     fixture.lab.storage.set_reachable(true)?;
     guest.wait_until_healthy()?;
+    // An overloaded host can exceed this, probably because an agent reads its files again when a poll is late.
     ensure!(round_trips <= 60, "the idle agent makes more than one SMB round trip per second");
     Ok(())
 }

@@ -214,6 +214,7 @@ fn try_kill_lease_holder(
     Ok(victim_holds_lease)
 }
 
+/// The timeout assumes that the VMs get their share of the CPU. On an overloaded host, the writers can need longer.
 fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
     let started_at = Instant::now();
     while !condition() {

@@ -162,7 +162,7 @@ impl InitConfigArgs {
 
         let mut text =
             Text::from(format!("wrote {}; the registry is on the Storage Box {name}", path.display()));
-        let next = "run `morpheus config check`, then `morpheus plant cloud medium --name grove --dry-run`";
+        let next = "run `morpheus apply -f FILE` with your spec, or `morpheus plant cloud medium --name grove` if you have none";
         text.push(Text::field("next", next));
         let output = ConfigPathOutput { storage_box: Some(name), ..ConfigPathOutput::new(&path) };
         Ok(CliCommandResult::new(&output, text))

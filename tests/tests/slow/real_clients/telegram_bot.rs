@@ -104,6 +104,7 @@ impl BotFixture {
 
         let output = self.run(&readme_commands().join("\n"));
 
+        assert!(output.stdout.contains("next:     run `morpheus apply -f FILE`"), "{output:?}");
         assert!(output.stdout.contains("Webhook was set"), "{output:?}");
     }
 

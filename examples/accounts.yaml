@@ -1,5 +1,5 @@
 # Production and staging on one forest. Each account has its own ORDERS, and sees only the prices of the other.
-# See docs/guides/accounts.md. Before the first apply, run `export STAGING_PASSWORD=...`.
+# See docs/guides/users.md. Before the first apply, run `export STAGING_PASSWORD=...`.
 name: shop
 provider: local
 nodes: 3

@@ -17,7 +17,7 @@
 //! return to its node (`output_leaders`).
 //!
 //! Its events stay in a [`queue`] until it has finished them, which only its `internals` show. A [`planned_stop`] waits for
-//! that.
+//! that. `findings/nimsforest-changes.md` lists the changes to NimsForest that would make much of this unnecessary.
 
 pub mod client_port;
 pub mod controller;

@@ -9,6 +9,9 @@
 //! a monitoring port, with a peer ─────────┘                  └─► unreachable, if the device is gone
 //! ```
 //!
+//! Port 8223 stays outside. It has its own TLS, and carries the built-in share and the diagnosis while the tunnel is down.
+//! No server starts before the rules exist, and the firewall drops routes outside the tunnel in case they are deleted.
+//!
 //! All of it is in the kernel, so it needs no running agent. A host without a member's key gets no reply from a route port,
 //! whatever the firewall says. [`plan`] and [`observed`] are pure, and only [`system`] runs `ip` and `wg`.
 

@@ -5,7 +5,12 @@
 //!   read ──► commit the current document ──► sign its successor ──► commit that ──► sign the next one …
 //! ```
 //!
-//! docs/design/registry.md explains why a change that has succeeded then outlasts any minority of the members.
+//! There is no log and no election. The share only carries the document, and so do the members, which fetch it from each
+//! other. A member accepts only a document that has a higher counter than its own, and all of its revocations.
+//!
+//! Any two majorities have a member in common, so only one document of each counter is committed, and every read finds the
+//! last one. A command commits one more document after its change, which puts the change ahead of any uncommitted rival.
+//! The acknowledgement of a loss has no second document, so a rival can make the nodes report that loss again.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

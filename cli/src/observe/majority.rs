@@ -1,4 +1,8 @@
-//! The rule by which the members decide which signed document is current (docs/design/registry.md). The module is pure.
+//! The rule by which the members decide which signed document is current. The module is pure.
+//!
+//! The highest counter wins, unless most members hold a revocation that this document lacks. Of two documents with one
+//! counter, the one with more holders wins. A member counts if it has joined and its key is neither retired nor revoked, and
+//! during a plant every admitted node does. Each reports its `stored_document` in its authenticated `/health`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

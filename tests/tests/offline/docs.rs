@@ -1,8 +1,10 @@
 //! Checks the documentation: generated sections, links and the table of contents.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use forest_basics::reason::Reason;
+use serde::Deserialize;
 
 use crate::repository::{assert_generated, files, read, root};
 
@@ -21,6 +23,12 @@ fn health_reason_code_table_in_the_docs_matches_the_reason_enum() {
             let remedy = reason.remedy();
             expected.push_str(&format!("| `{reason}` | {meaning} | {remedy} |\n"));
         }
+    }
+
+    expected.push_str("\n### Advisory reasons\n\n");
+    let all_reasons = Reason::SECTIONS.iter().flat_map(|(_, reasons)| *reasons);
+    for reason in all_reasons.filter(|reason| reason.is_advisory()) {
+        expected.push_str(&format!("- `{reason}`\n"));
     }
     assert_generated("docs/reference/health.md", &expected, "reason_code_table");
 }
@@ -72,12 +80,13 @@ fn documentation_pages_referenced_in_source_files_exist() {
 }
 
 #[test]
-fn readme_shows_the_generated_cloud_init_file() {
+fn manual_shows_the_generated_cloud_init_file() {
     let snapshot = read(
         "cloud-init/tests/it/snapshots/it__shape__cloud_init_user_data_with_minimal_options_matches_its_snapshot.snap",
     );
     let user_data = &snapshot[snapshot.find("#cloud-config").unwrap()..];
-    assert!(read("README.md").contains(user_data.trim_end()), "README.md should contain:\n{user_data}");
+    let page = "docs/guides/hand-made.md";
+    assert!(read(page).contains(user_data.trim_end()), "{page} should contain:\n{user_data}");
 }
 
 #[test]
@@ -99,27 +108,45 @@ fn production_guide_has_fewer_than_3000_words() {
 }
 
 #[test]
+fn threat_model_has_the_promises_for_which_tests_are_listed() {
+    let page = read("docs/design/security.md");
+    let tables = page.split("| Promise | Meaning |\n| --- | --- |\n").skip(1);
+    let rows = tables.flat_map(|table| table.lines().take_while(|line| line.starts_with('|')));
+    let mut promised: Vec<&str> = rows.map(|row| row.split('|').nth(1).unwrap().trim()).collect();
+    promised.sort_unstable();
+
+    assert_eq!(promised, security_promises().into_keys().collect::<Vec<_>>());
+}
+
+#[test]
 fn every_promise_of_the_threat_model_names_a_test_that_exists() {
     let sources: Vec<String> =
         files().iter().filter(|file| file.ends_with(".rs")).map(|file| read(file)).collect();
     let journeys = read("tests/tests/common/journeys/mod.rs");
-    let page = read("docs/design/security.md");
-    let tables = page.split("| Promise | Tests |\n| --- | --- |\n").skip(1);
-    let rows: Vec<&str> =
-        tables.flat_map(|table| table.lines().take_while(|line| line.starts_with('|'))).collect();
-    assert!(!rows.is_empty(), "docs/design/security.md has no table of promises");
-    for row in rows {
-        let cell = row.trim_end_matches('|').rsplit('|').next().unwrap();
-        let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
-        assert!(!names.is_empty(), "this promise names no test: {row}");
-        for name in names {
-            let exists = match name.strip_prefix("journeys::") {
-                Some(journey) => journeys.contains(&format!(" {journey} on ")),
-                None => sources.iter().any(|source| defines_test(source, name)),
-            };
-            assert!(exists, "there is no test named {name}");
+    for (promise, claims) in security_promises() {
+        assert!(!claims.is_empty(), "the promise {promise} has no claim");
+        for SecurityClaim { claim, tests } in claims {
+            assert!(!tests.is_empty(), "this claim names no test: {claim}");
+            for name in tests {
+                let exists = match name.strip_prefix("journeys::") {
+                    Some(journey) => journeys.contains(&format!(" {journey} on ")),
+                    None => sources.iter().any(|source| defines_test(source, &name)),
+                };
+                assert!(exists, "tests/security-promises.yaml names {name}, which is no test");
+            }
         }
     }
+}
+
+/// One part of a promise of the threat model, with the tests that check it.
+#[derive(Deserialize)]
+struct SecurityClaim {
+    claim: String,
+    tests: Vec<String>,
+}
+
+fn security_promises() -> BTreeMap<String, Vec<SecurityClaim>> {
+    serde_saphyr::from_str(&read("tests/security-promises.yaml")).unwrap()
 }
 
 /// Returns whether `source` has a function `name` with a test attribute.

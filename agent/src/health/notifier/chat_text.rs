@@ -104,8 +104,7 @@ mod tests {
 
     #[test]
     fn remedy_stays_usable_after_a_long_description() {
-        let remedy =
-            "run `morpheus grow grove --machine USER@HOST`; see https://example.org/docs/guides/scaling.md";
+        let remedy = "run `morpheus grow grove --machine USER@HOST`; see https://example.org/docs/guides/maintenance.md";
 
         let text = render(ChatService::Slack, &"<😀".repeat(2000), Some(remedy));
 

@@ -2,6 +2,7 @@
 //!
 //! By default, each pair of servers has three pooled connections and one for the system account. With TLS, 15 servers
 //! of version 2.15.1 used 5.9 s of CPU time to form a cluster that way, and 2.7 s with one connection for each pair.
+//! Small forests keep the pool, because it separates Raft from the clients' messages.
 //!
 //! A reload that changes the pooling closes every route and loses the messages in flight. A server therefore keeps its
 //! pooling for as long as its agent runs or its configuration file exists. Servers need not agree: two of them share

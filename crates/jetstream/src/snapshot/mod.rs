@@ -1,4 +1,4 @@
-//! Copies streams and their consumers out of a forest and back. `docs/design/backups.md` states the guarantee.
+//! Copies streams and their consumers out of a forest and back. `docs/guides/backup.md` states the guarantee.
 //!
 //! ```text
 //!  capture:  consumer positions ─► the server's snapshot ─► keys that it missed ─► SnapshotSink

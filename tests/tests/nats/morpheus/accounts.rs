@@ -1,4 +1,4 @@
-//! The isolation of accounts, in the forest with which the guide confines an untrusted consumer.
+//! The isolation of accounts, in the example forest that confines an untrusted consumer.
 
 use async_nats::RequestErrorKind;
 use async_nats::jetstream::consumer::PullConsumer;
@@ -11,22 +11,17 @@ use serde_json::{Value, json};
 
 use crate::common::cli_host::{LocalForestCliFixture, planned_subjects};
 
-fn spec_from_the_guide() -> String {
-    let guide = include_str!("../../../../docs/guides/accounts.md");
-    let section = guide.split_once("## Confine an untrusted consumer").unwrap().1;
-    format!("name: grove{}", section.split("```").nth(1).unwrap().strip_prefix("yaml").unwrap())
-}
+const EXAMPLE_SPEC: &str = include_str!("../../../../examples/untrusted-consumer.yaml");
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn untrusted_consumer_and_unused_default_account_are_confined() {
     let cli = LocalForestCliFixture::new();
-    let spec = spec_from_the_guide();
 
-    let planted = cli.apply_expecting("applied", &spec, &[]);
+    let planted = cli.apply_expecting("applied", EXAMPLE_SPEC, &[]);
 
     consumer_gets_its_messages_and_sees_no_stream(&cli);
-    default_account_keeps_its_limit_until_the_spec_raises_it(&cli, &spec);
+    default_account_keeps_its_limit_until_the_spec_raises_it(&cli, EXAMPLE_SPEC);
     assert!(planned_subjects(&planted, "add").contains(&"limits.max_file"), "{planted:#}");
 }
 
@@ -34,7 +29,7 @@ fn untrusted_consumer_and_unused_default_account_are_confined() {
 #[ignore = "needs nats-server: make test"]
 fn untrusted_consumer_acknowledges_on_the_longer_subject_of_newer_servers() {
     let cli = LocalForestCliFixture::new();
-    let spec = format!("{}server: {{ feature_flags: {{ js_ack_fc_v2: true }} }}", spec_from_the_guide());
+    let spec = format!("{EXAMPLE_SPEC}server: {{ feature_flags: {{ js_ack_fc_v2: true }} }}");
     cli.apply_expecting("applied", &spec, &[]);
 
     let ack_tokens = partner_acknowledges_orders(&cli.connect_as("storefront"), &cli.connect_as("courier"));

@@ -26,7 +26,7 @@ use crate::common::cli_host::LocalForestCliFixture;
 
 /// Commands that build or download programs, which the tests provide instead. `make fresh` runs `make demo`.
 /// The `nats` CLI is skipped too, because the tests do not install it.
-const SKIPPED_COMMANDS: [&str; 3] = ["make ", "python3 -m venv ", "nats "];
+const SKIPPED_COMMANDS: [&str; 4] = ["cargo install ", "make ", "python3 -m venv ", "nats "];
 /// Commands that a reader would repeat during an election, or while the first scheduled backup is running.
 const RETRIED_COMMANDS: [&str; 4] =
     ["morpheus status ", "morpheus doctor ", "morpheus stream list ", "morpheus backup create "];

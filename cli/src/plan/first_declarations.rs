@@ -250,15 +250,17 @@ fn check_consumer(
 
 /// Returns the names of two consumers of `stream` that would get the same message.
 fn find_competing_workers(stream: DeclaredStream<'_>) -> Option<(&str, &str)> {
-    let mut owners = Vec::new();
+    let mut names = Vec::new();
     let mut filters = Vec::new();
-    for (name, consumer) in &stream.spec.consumers {
+    for (index, (name, consumer)) in stream.spec.consumers.iter().enumerate() {
         let own = consumer.filters();
-        filters.extend(if own.is_empty() { vec![">"] } else { own });
-        owners.resize(filters.len(), name.as_str());
+        for filter in if own.is_empty() { vec![">"] } else { own } {
+            names.push(name.as_str());
+            filters.push((index, filter));
+        }
     }
     let (later, earlier) = find_overlap(&filters)?;
-    Some((owners[later], owners[earlier])).filter(|(name, other)| name != other)
+    Some((names[later], names[earlier]))
 }
 
 #[cfg(test)]
@@ -277,6 +279,15 @@ mod tests {
             assert_eq!(refused_paths(&keys), ["streams.A.max_bytes"]);
         }
         assert_eq!(refused_paths("limits: { max_bytes_required: true }\nkv: { a: {} }"), ["kv.a.max_bytes"]);
+    }
+
+    #[test]
+    fn competing_worker_is_found_beside_one_whose_own_filters_overlap() {
+        let consumers = "c: { filter_subjects: ['b.c.*.x', 'b.c.y.*'] }, d: { filter_subject: 'b.c.>' }";
+        let keys = format!(
+            "streams: {{ B: {{ subjects: ['b.>'], retention: workqueue, consumers: {{ {consumers} }} }} }}"
+        );
+        assert_eq!(refused_paths(&keys), ["streams.B.consumers.d.filter_subject"]);
     }
 
     #[test]

@@ -16,16 +16,17 @@ pub fn subjects_overlap(one: &str, other: &str) -> bool {
     }
 }
 
-/// Returns the indexes of the first of `subjects` that overlaps with an earlier one, and of that earlier one.
+/// Returns the indexes of the first of `subjects` that overlaps with one of an earlier group, and of that earlier one. Each
+/// subject follows the number of its group, and these numbers ascend.
 ///
 /// A spec can have thousands of subjects, but they have their wildcards in only a few arrangements. Given two arrangements,
 /// subjects overlap if they agree wherever both have a literal token, which a hash table finds without trying all pairs.
 #[must_use]
-pub fn find_overlap(subjects: &[&str]) -> Option<(usize, usize)> {
+pub fn find_overlap(subjects: &[(usize, &str)]) -> Option<(usize, usize)> {
     const LITERAL: &str = "x";
 
     let mut by_shape = BTreeMap::<String, Vec<usize>>::new();
-    for (index, subject) in subjects.iter().enumerate() {
+    for (index, (_, subject)) in subjects.iter().enumerate() {
         let tokens = subject.split('.').map(|token| if matches!(token, "*" | ">") { token } else { LITERAL });
         by_shape.entry(Vec::from_iter(tokens).join(".")).or_default().push(index);
     }
@@ -35,7 +36,7 @@ pub fn find_overlap(subjects: &[&str]) -> Option<(usize, usize)> {
         for (other_shape, others) in by_shape.iter().filter(|(other, _)| subjects_overlap(shape, other)) {
             let shared_literals = |index: usize| -> Vec<&str> {
                 let kinds = shape.split('.').zip(other_shape.split('.'));
-                let tokens = subjects[index].split('.').zip(kinds);
+                let tokens = subjects[index].1.split('.').zip(kinds);
                 tokens.filter(|(_, kinds)| *kinds == (LITERAL, LITERAL)).map(|(token, _)| token).collect()
             };
 
@@ -44,7 +45,7 @@ pub fn find_overlap(subjects: &[&str]) -> Option<(usize, usize)> {
                 others.iter().rev().map(|&other| (shared_literals(other), other)).collect();
             let found = indexes.iter().find_map(|&index| {
                 let other = *earliest.get(&shared_literals(index))?;
-                (other < index).then_some((index, other))
+                (subjects[other].0 < subjects[index].0).then_some((index, other))
             });
             first = first.into_iter().chain(found).min();
         }
@@ -81,11 +82,16 @@ mod tests {
     proptest! {
         #[test]
         fn search_for_an_overlap_agrees_with_a_comparison_of_all_pairs(
-            subjects in prop::collection::vec(r"([abcx*]\.){0,3}[abcx*>]", 0..8)
+            subjects in prop::collection::vec(r"([abcx*]\.){0,3}[abcx*>]", 0..8),
+            group_size in 1..4_usize,
         ) {
-            let subjects = Vec::from_iter(subjects.iter().map(String::as_str));
+            let groups = (0..).map(|index| index / group_size);
+            let subjects = Vec::from_iter(groups.zip(subjects.iter().map(String::as_str)));
             let mut pairs = (0..subjects.len()).flat_map(|later| (0..later).map(move |earlier| (later, earlier)));
-            let expected = pairs.find(|&(later, earlier)| subjects_overlap(subjects[later], subjects[earlier]));
+            let expected = pairs.find(|&(later, earlier)| {
+                let [(group, subject), (other_group, other)] = [subjects[later], subjects[earlier]];
+                group != other_group && subjects_overlap(subject, other)
+            });
             prop_assert_eq!(find_overlap(&subjects), expected);
         }
     }
@@ -93,7 +99,7 @@ mod tests {
     #[test]
     fn overlap_is_found_among_60_000_subjects() {
         let subjects = Vec::from_iter((0..30_000).flat_map(|n| [format!("a{n}.new"), format!("*.b{n}")]));
-        let subjects = Vec::from_iter(subjects.iter().map(String::as_str).chain(["*.new"]));
+        let subjects = Vec::from_iter(subjects.iter().map(String::as_str).chain(["*.new"]).enumerate());
         assert_eq!(find_overlap(&subjects), Some((60_000, 0)));
     }
 

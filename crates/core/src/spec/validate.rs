@@ -89,7 +89,7 @@ fn check_streams(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), Config
     }
 
     for stored in stored_by_account.values() {
-        let subjects = Vec::from_iter(stored.iter().map(|(subject, _)| subject.as_str()));
+        let subjects = Vec::from_iter(stored.iter().map(|(subject, _)| subject.as_str()).enumerate());
         if let Some((later, earlier)) = find_overlap(&subjects) {
             let (subject, key) = &stored[later];
             let (theirs, other) = &stored[earlier];

@@ -4,7 +4,7 @@
 //! common refusals of that rehearsal, and a test in `tests/tests/nats/morpheus/declarations.rs` compares them with it.
 
 use forest_core::nats::jetstream_config::StoreSizeLimit;
-use forest_core::nats::monitor::{DiscardPolicy, StorageType};
+use forest_core::nats::monitor::{DiscardPolicy, RetentionPolicy, StorageType};
 use forest_core::nats::names::NODE_TAG_PREFIX;
 use forest_core::nats::subjects::{all_covered, find_overlap, subject_covers, subjects_overlap};
 use forest_core::spec::{
@@ -63,7 +63,7 @@ pub(crate) fn foresee_refusals(spec: &ForestSpec) -> Vec<DeclarationRefusal> {
         for (name, consumer) in &stream.spec.consumers {
             refuse(stream.consumer_key(name), check_consumer(consumer, stream, &config, &limits));
         }
-        if config["retention"] == "workqueue"
+        if config["retention"] == json!(RetentionPolicy::WorkQueue)
             && let Some((name, other)) = find_competing_workers(stream)
         {
             let problem =
@@ -85,8 +85,10 @@ fn exceeds(value: &Value, limit: &Value) -> bool {
 }
 
 fn check_stream(stream: DeclaredStream<'_>, config: &Value) -> Option<(&'static str, String)> {
-    let has = |field: &str| stream.spec.values.get(field).is_some();
-    if let Some((field, other)) = EXCLUSIVE_FIELDS.into_iter().find(|(field, other)| has(field) && has(other))
+    // A field that has its default value is not stored.
+    let sets = |field: &str| stream.spec.values.get(field).is_some();
+    if let Some((field, other)) =
+        EXCLUSIVE_FIELDS.into_iter().find(|(field, other)| sets(field) && sets(other))
     {
         return Some((field, format!("cannot be combined with `{other}`")));
     }
@@ -107,11 +109,11 @@ fn check_stream(stream: DeclaredStream<'_>, config: &Value) -> Option<(&'static 
         origin["name"] == stream.kind.stream_name(stream.name) && origin["external"].is_null()
     };
     let discards_new = config["discard"] == json!(DiscardPolicy::New);
-    let origin_field = if has("mirror") { "mirror" } else { "sources" };
+    let origin_field = if sets("mirror") { "mirror" } else { "sources" };
 
     first_broken(&[
         (
-            stores_requests && !has("no_ack"),
+            stores_requests && !sets("no_ack"),
             "subjects",
             "overlaps with the servers' own requests; start each with a word",
         ),
@@ -128,16 +130,16 @@ fn check_stream(stream: DeclaredStream<'_>, config: &Value) -> Option<(&'static 
             "cannot be longer than `max_age`",
         ),
         (
-            has("discard_new_per_subject") && !(discards_new && has("max_msgs_per_subject")),
+            sets("discard_new_per_subject") && !(discards_new && sets("max_msgs_per_subject")),
             "discard_new_per_subject",
             "needs `discard: new` and `max_msgs_per_subject`",
         ),
         (
-            has("allow_msg_counter") && discards_new,
+            sets("allow_msg_counter") && discards_new,
             "allow_msg_counter",
             "cannot be combined with `discard: new`",
         ),
-        (has("persist_mode") && has("storage"), "persist_mode", "needs `storage: file`"),
+        (sets("persist_mode") && sets("storage"), "persist_mode", "needs `storage: file`"),
         (
             exceeds(&stream.spec.consumers.len().into(), &config["max_consumers"]),
             "max_consumers",
@@ -185,9 +187,9 @@ fn check_consumer(
     stream_config: &Value,
     limits: &Value,
 ) -> Option<(&'static str, String)> {
-    let has = |field: &str| values.get(field).is_some();
+    let sets = |field: &str| values.get(field).is_some();
     if let Some((field, other)) =
-        DEPENDENT_FIELDS.into_iter().find(|(field, other)| has(field) && !has(other))
+        DEPENDENT_FIELDS.into_iter().find(|(field, other)| sets(field) && !sets(other))
     {
         return Some((field, format!("needs `{other}`")));
     }
@@ -200,7 +202,7 @@ fn check_consumer(
     let delivers_to_itself = config["deliver_subject"]
         .as_str()
         .is_some_and(|target| stream.subjects().iter().any(|subject| subject_covers(subject, target)));
-    let is_work_queue = stream_config["retention"] == "workqueue";
+    let is_work_queue = stream_config["retention"] == json!(RetentionPolicy::WorkQueue);
     let policy = &config["deliver_policy"];
     let delays = config["backoff"].as_array().map_or(0, Vec::len);
     let exceeds_pending = [limits, &stream_config["consumer_limits"]]
@@ -209,20 +211,20 @@ fn check_consumer(
 
     first_broken(&[
         (
-            has("filter_subject") && has("filter_subjects"),
+            sets("filter_subject") && sets("filter_subjects"),
             "filter_subjects",
             "cannot be combined with `filter_subject`",
         ),
         (repeats_filter, "filter_subjects", "has a filter that another one includes"),
-        (is_work_queue && has("ack_policy"), "ack_policy", "must be `explicit` in a work queue"),
-        (is_work_queue && has("deliver_policy"), "deliver_policy", "must be `all` in a work queue"),
+        (is_work_queue && sets("ack_policy"), "ack_policy", "must be `explicit` in a work queue"),
+        (is_work_queue && sets("deliver_policy"), "deliver_policy", "must be `all` in a work queue"),
         (
-            has("opt_start_seq") != (policy == "by_start_sequence"),
+            sets("opt_start_seq") != (policy == "by_start_sequence"),
             "opt_start_seq",
             "and `deliver_policy: by_start_sequence` need each other",
         ),
         (
-            has("opt_start_time") != (policy == "by_start_time"),
+            sets("opt_start_time") != (policy == "by_start_time"),
             "opt_start_time",
             "and `deliver_policy: by_start_time` need each other",
         ),
@@ -233,13 +235,13 @@ fn check_consumer(
             "has more delays than `max_deliver` allows",
         ),
         (
-            has("ack_wait") && delays > 0 && config["ack_wait"] != config["backoff"][0],
+            sets("ack_wait") && delays > 0 && config["ack_wait"] != config["backoff"][0],
             "ack_wait",
             "would be overridden by `backoff`",
         ),
-        (has("deliver_subject") && has("max_waiting"), "max_waiting", "applies only to a pull consumer"),
+        (sets("deliver_subject") && sets("max_waiting"), "max_waiting", "applies only to a pull consumer"),
         (
-            has("deliver_subject") && has("priority_groups"),
+            sets("deliver_subject") && sets("priority_groups"),
             "priority_groups",
             "applies only to a pull consumer",
         ),

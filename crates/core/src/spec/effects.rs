@@ -6,8 +6,7 @@
 use UpdateEffect::{ActsLater, Fixed, Harmless, InterruptsClients, LosesMessages};
 use serde_json::{Value, json};
 
-use crate::nats::monitor::DiscardPolicy;
-use crate::nats::monitor::RetentionPolicy;
+use crate::nats::monitor::{DiscardPolicy, RetentionPolicy};
 use crate::nats::subjects::all_covered;
 
 /// The effect of an update. A text explains it to the operator.
@@ -146,10 +145,10 @@ pub(super) fn subjects(update: FieldUpdate<'_>) -> UpdateEffect {
 }
 
 pub(super) fn retention(update: FieldUpdate<'_>) -> UpdateEffect {
-    if update.old == "workqueue" || update.new == "workqueue" {
+    if [update.old, update.new].contains(&&json!(RetentionPolicy::WorkQueue)) {
         return Fixed;
     }
-    LosesMessages(LossRisk::Interest).when(update.new == "interest")
+    LosesMessages(LossRisk::Interest).when(*update.new == json!(RetentionPolicy::Interest))
 }
 
 pub(super) fn replicas(_: FieldUpdate<'_>) -> UpdateEffect {

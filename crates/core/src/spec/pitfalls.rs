@@ -1,15 +1,17 @@
 //! Combinations of fields that nats-server accepts, but that do not work as their names suggest. They were measured with
 //! 2.15.1.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{DeclaredStream, FieldValues, ForestSpec};
+use crate::nats::monitor::RetentionPolicy;
 
 impl DeclaredStream<'_> {
     /// Describes the pitfalls of this declaration, which is part of `spec`.
     pub fn pitfalls(&self, spec: &ForestSpec) -> impl Iterator<Item = &'static str> + use<> {
         let config = self.spec.values.to_api(self.kind.fields());
         let has = |key: &str| !config[key].is_null();
+        let has_retention = |policy: RetentionPolicy| config["retention"] == json!(policy);
         let has_schedules = has("allow_msg_schedules");
         let has_markers = has("subject_delete_marker_ttl");
 
@@ -32,12 +34,12 @@ impl DeclaredStream<'_> {
 
         let pitfalls = [
             (
-                has_schedules && config["retention"] == "interest",
+                has_schedules && has_retention(RetentionPolicy::Interest),
                 "in an interest stream, a schedule fires only while a consumer covers its subject and has not acknowledged it",
             ),
             (
                 has_schedules
-                    && config["retention"] == "workqueue"
+                    && has_retention(RetentionPolicy::WorkQueue)
                     && self.spec.consumers.values().any(is_unfiltered),
                 "a worker without a filter acknowledges the schedules, which then never fire",
             ),
@@ -56,7 +58,7 @@ impl DeclaredStream<'_> {
                 "a counter restarts at 0 when a limit removes its last message",
             ),
             (
-                has("mirror") && config["retention"] == "interest",
+                has("mirror") && has_retention(RetentionPolicy::Interest),
                 "a mirror with interest retention drops what it copies before it has consumers",
             ),
             (
@@ -64,7 +66,7 @@ impl DeclaredStream<'_> {
                 "without allow_msg_ttl, it keeps the messages that have expired in its origin",
             ),
             (
-                of_origins("retention").contains(&&"workqueue".into()),
+                of_origins("retention").contains(&&json!(RetentionPolicy::WorkQueue)),
                 "a copy of a work queue keeps finished jobs, and takes away those that no worker covers",
             ),
             (

@@ -38,7 +38,11 @@ impl ShrinkForestArgs {
         let mut change = Change::open(&opened.provider, &opened.record.id, cx, options).await?;
         let Change { target, observed, .. } = &mut change;
         let nodes = self.nodes.iter().map(|name| observed.resolve(name)).collect::<Result<Vec<_>, _>>()?;
-        target.remove_members(&nodes, self.force, observed)?;
+        if self.force {
+            target.remove_members_by_force(&nodes, observed)?;
+        } else {
+            target.remove_members(&nodes, observed)?;
+        }
         Ok(change.run().await?.into_result())
     }
 }

@@ -83,39 +83,48 @@ impl Target {
         Ok(())
     }
 
-    /// Removes `nodes`, which may also be machines of non-members. With `force`, they may be dead.
+    /// Removes `nodes`, which may also be machines of non-members.
     ///
     /// # Errors
-    /// Fails with `leave_last_node` if no member would remain.
+    /// Fails with `leave_last_node` if no member would remain, and then changes nothing.
     pub(crate) fn remove_members(
         &mut self,
         nodes: &[NodeId],
-        force: bool,
         observed: &ObservedForest,
     ) -> Result<(), CliError> {
         // A node that was to be replaced must not go without its successor.
-        for old in self.members_in(MemberState::Leaving) {
-            let loses_successor = self.successor_of(&old).is_some_and(|new| nodes.contains(&new));
-            if loses_successor && !nodes.contains(&old) && !observed.node(&old).is_departing {
-                self.keep_member(&old);
-            }
-        }
+        let mut kept = self.members_in(MemberState::Leaving);
+        kept.retain(|old| {
+            let loses_successor = self.successor_of(old).is_some_and(|new| nodes.contains(&new));
+            loses_successor && !nodes.contains(old) && !observed.node(old).is_departing
+        });
 
-        let membership = &mut self.document.membership;
-        for node in nodes {
-            membership.set_state(node, MemberState::Leaving);
-        }
-        if membership.members.iter().all(|member| member.state == MemberState::Leaving) {
+        let stays = |member: &Member| member.state != MemberState::Leaving && !nodes.contains(&member.id);
+        if kept.is_empty() && !self.document.membership.members.iter().any(stays) {
             let forest = &self.document.forest;
             let message = format!("cannot remove every node of forest {forest}");
             let next = format!("to destroy it, run `morpheus teardown {forest}`");
             return Err(CliError::new(Reason::LeaveLastNode, message).with_next(next));
         }
 
-        self.leaving.extend_from_slice(nodes);
-        if force {
-            self.forced.extend_from_slice(nodes);
+        for old in &kept {
+            self.keep_member(old);
         }
+        for node in nodes {
+            self.document.membership.set_state(node, MemberState::Leaving);
+        }
+        self.leaving.extend_from_slice(nodes);
+        Ok(())
+    }
+
+    /// Like [`Self::remove_members`], for `nodes` that may be dead.
+    pub(crate) fn remove_members_by_force(
+        &mut self,
+        nodes: &[NodeId],
+        observed: &ObservedForest,
+    ) -> Result<(), CliError> {
+        self.remove_members(nodes, observed)?;
+        self.forced.extend_from_slice(nodes);
         Ok(())
     }
 
@@ -126,7 +135,7 @@ impl Target {
             None if self.state_of(old).is_some() => self.add_member(Some(old.clone()))?,
             None => return Err(observed.unknown_node_error(old.as_str())),
         }
-        self.remove_members(std::slice::from_ref(old), false, observed)
+        self.remove_members(std::slice::from_ref(old), observed)
     }
 
     /// Adds, replaces and removes members so that the forest has the machines of `spec`.
@@ -184,7 +193,11 @@ impl Target {
         for _ in kept.len()..count {
             self.add_member(replaced.next().cloned())?;
         }
-        self.remove_members(&dropped, force, observed)
+        if force {
+            self.remove_members_by_force(&dropped, observed)
+        } else {
+            self.remove_members(&dropped, observed)
+        }
     }
 }
 

@@ -30,7 +30,7 @@ impl Target {
             }
         }
 
-        self.remove_members(nodes, true, observed)?;
+        self.remove_members_by_force(nodes, observed)?;
         self.lost.append(&mut self.leaving);
         self.lost.sort();
         self.lost.dedup();

@@ -175,9 +175,11 @@ impl Target {
                 Operation::Roll(_) | Operation::RemoveNodes(_) => false,
                 _ => true,
             };
-            if may_have_begun || self.undo(&later, observed).is_err() {
+            if may_have_begun {
                 break;
             }
+            // So is what cannot be taken back. A refusal changes nothing.
+            let Ok(()) = self.undo(&later, observed) else { break };
             journal::end_operation(&mut self.document, outcome);
         }
         Ok(())
@@ -211,7 +213,7 @@ impl Target {
             Operation::StartNodes(start) => {
                 let mut nodes = start.joining.clone();
                 nodes.retain(|node| self.state_of(node) == Some(MemberState::Joining));
-                self.remove_members(&nodes, true, observed)?;
+                self.remove_members_by_force(&nodes, observed)?;
             }
             Operation::Rescue(_) if observed.is_quorum_lowered() => {
                 return Err(refusal("the quorum has been lowered".to_owned()));
@@ -228,12 +230,12 @@ impl Target {
                 }
             }
             Operation::Task(Task::Restore(_)) => {
-                let note = "a stream that the restore has deleted or left closed lacks its messages until you restore it; check `morpheus stream list FOREST`";
-                self.summary.warnings.push(note.replace("FOREST", self.document.forest.as_str()));
+                let forest = &self.document.forest;
+                self.summary.warnings.push(format!("a stream that the restore has deleted or left closed lacks its messages until you restore it; check `morpheus stream list {forest}`"));
             }
             Operation::Task(Task::AdvanceStream(_)) => {
-                let note = "consumers that the correction has paused stay so until you run `morpheus node repair FOREST`";
-                self.summary.warnings.push(note.replace("FOREST", self.document.forest.as_str()));
+                let forest = &self.document.forest;
+                self.summary.warnings.push(format!("consumers that the correction has paused stay so until you run `morpheus node repair {forest}`"));
             }
             Operation::Task(Task::UpdateSshKeys(update)) => {
                 // While they are listed, the next `apply` knows that it has to remove them.

@@ -87,7 +87,7 @@ impl Scene {
             }
             RemedyAction::ForceRemoval { node, .. } => {
                 plan_edit(uninspected, &|target: &mut Target, observed: &ObservedForest| {
-                    target.remove_members(&[id(node)], true, observed)
+                    target.remove_members_by_force(&[id(node)], observed)
                 })
             }
             _ => return None,
@@ -112,7 +112,7 @@ fn interrupted_command(forest: ModelForest, command: &str) -> ModelForest {
     let plan =
         plan_edit(&forest.observe(), &|target: &mut Target, observed: &ObservedForest| match command {
             "grow" => target.add_members(1),
-            "shrink" => target.remove_members(std::slice::from_ref(&last), false, observed),
+            "shrink" => target.remove_members(std::slice::from_ref(&last), observed),
             _ => target.replace_member(&last, observed),
         });
     plan.map_or(forest.clone(), |plan| interrupt(forest, plan, command, false))

@@ -82,8 +82,7 @@ fn failing_ca_blocks_no_other_change() {
 #[test]
 fn every_removal_of_a_node_replaces_the_account_key_for_good() {
     let before = forest_with_auto();
-    let shrink =
-        |target: &mut Target, observed: &ObservedForest| target.remove_members(&[node(3)], false, observed);
+    let shrink = |target: &mut Target, observed: &ObservedForest| target.remove_members(&[node(3)], observed);
     let without_quorum = before.clone().with_power(2, Power::Dead).with_power(3, Power::Dead);
 
     for run in [

@@ -285,12 +285,12 @@ fn growth() {
 #[test]
 fn shrink() {
     let forest = SimulatedForest::of(3);
-    KilledCommand::new(&forest, |target, observed| target.remove_members(&[node(1)], false, observed))
+    KilledCommand::new(&forest, |target, observed| target.remove_members(&[node(1)], observed))
         .assert_resumes_to(&[2, 3])
         .assert_is_reversible();
     KilledCommand::new(&forest, apply("nodes: 1")).assert_resumes_to(&[1]).assert_cancels_cleanly();
     let one_dead = forest.with_power(2, Power::Dead);
-    KilledCommand::new(&one_dead, |target, observed| target.remove_members(&[node(2)], true, observed))
+    KilledCommand::new(&one_dead, |target, observed| target.remove_members_by_force(&[node(2)], observed))
         .assert_resumes_to(&[1, 3])
         .assert_is_reversible();
 }

@@ -26,8 +26,7 @@ fn command_that_lacks_a_login_signs_nothing() {
         target.restarted = observed.members();
         Ok(())
     };
-    let shrink =
-        |target: &mut Target, observed: &ObservedForest| target.remove_members(&[node(3)], false, observed);
+    let shrink = |target: &mut Target, observed: &ObservedForest| target.remove_members(&[node(3)], observed);
     let rebalance = |target: &mut Target, _: &ObservedForest| {
         target.tasks.push(Task::Rebalance);
         Ok(())

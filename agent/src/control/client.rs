@@ -7,6 +7,7 @@ use std::time::Duration;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
+use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_shared_file::SingleInstanceLock;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -141,7 +142,7 @@ fn no_agent_fault(settings: &AgentSettings, cause: &io::Error) -> Fault {
     let remedy = if is_systemd_service {
         "check `systemctl status forest-agent`, and run `sudo systemctl start forest-agent`".to_owned()
     } else {
-        Reason::NoAgent.remedy().replace("FOREST", settings.forest.as_str())
+        fill_placeholder(Reason::NoAgent.remedy(), "FOREST", settings.forest.as_str())
     };
     Fault::new(Reason::NoAgent, message).with_remedy(remedy)
 }

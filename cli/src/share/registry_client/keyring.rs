@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
+use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_core::keys::OperatorKey;
 use forest_core::signed_document::{ForestDocument, TrustedDocument};
 
@@ -124,6 +125,6 @@ pub(super) fn sign(document: &ForestDocument, key: &OperatorKey) -> Result<Trust
 }
 
 fn key_error(forest: &ForestId, problem: &str) -> CliError {
-    let remedy = Reason::OperatorKey.remedy().replace("FOREST", forest.as_str());
+    let remedy = fill_placeholder(Reason::OperatorKey.remedy(), "FOREST", forest.as_str());
     CliError::new(Reason::OperatorKey, problem).with_next(remedy)
 }

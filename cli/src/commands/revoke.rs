@@ -223,13 +223,18 @@ fn require_same_node(document: &ForestDocument, name: &str, node: &NodeId) -> Re
 
 /// Says how to restore the streams that only the revoked node had. The plan has not listed them, so all are checked.
 async fn advise_on_losses(executor: &Executor<'_>, began_at: Timestamp) -> Vec<String> {
-    let Ok(inventory) = executor.read_streams().await else { return Vec::new() };
+    let forest = &executor.document.forest;
+    let Ok(inventory) = executor.read_streams().await else {
+        return vec![format!(
+            "look for lost streams with `morpheus stream list {forest}`, because they could not be read"
+        )];
+    };
     let streams = inventory.streams.iter().map(|stream| stream.name.clone()).collect();
     let share = executor.forest.provider.registry_client();
 
     let mut backups = LostStreamBackups::find(share, &executor.document, streams, began_at);
     backups.retain_emptied(&inventory);
-    backups.advise(executor.document.forest.as_str())
+    backups.advise(forest.as_str())
 }
 
 async fn locate_others<'a>(opened: &'a OpenedForest, node: &NodeId) -> LocatedForest<'a> {
@@ -264,7 +269,8 @@ async fn offer_root_rotation(args: &RevokeNodeArgs, report: &mut ChangeReport, c
     }
     let rotate = RotateSecretsArgs { ca: true, ..RotateSecretsArgs::default() };
     let result = cx.with_forest(&args.forest, ForestAccess::Manage, |forest| rotate.run(forest, cx)).await;
-    report.add_line(match result.and_then(|result| result.error.map_or(Ok(result.text), Err)) {
+    let outcome = result.and_then(|result| result.error.map_or(Ok(result.text), Err));
+    report.add_line(match outcome {
         Ok(text) => {
             Text::from_iter([format!("ran `morpheus auth rotate {} --ca`:", args.forest).into(), text])
         }

@@ -28,8 +28,11 @@ pub(super) async fn resolve_spec_file(name: &str, cx: &CliCommandContext<'_>) ->
     }
     let (spec, _) = config::load_spec(Path::new(name))?;
     find_on_machines(&spec, cx).boxed_local().await?;
-    if matches!(find_forest(&spec.name, cx), Ok(Some(_))) {
-        accept_signers(&spec, cx)?;
+    match find_forest(&spec.name, cx) {
+        Ok(Some(_)) => accept_signers(&spec, cx)?,
+        Ok(None) => share::require_reachable_machine(&spec, cx).boxed_local().await?,
+        // The command reports this when it opens the forest.
+        Err(_) => {}
     }
     Ok(spec.name.to_string())
 }

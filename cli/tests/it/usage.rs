@@ -211,6 +211,18 @@ fn plant_command_takes_an_unknown_word_for_a_machine_only_with_the_target_ssh() 
 }
 
 #[test]
+fn forest_of_a_spec_file_is_not_called_unknown_if_no_machine_can_be_asked() {
+    let home = TempHome::new();
+    let refusal = "echo 'ssh: connect to host nats-1 port 22: Connection refused' >&2; exit 255";
+    forest_basics::testing::write_script(&home.path().join("ssh"), &format!("#!/bin/sh\n{refusal}\n"));
+    std::fs::write(home.path().join("oak.yaml"), "name: oak\nmachines: [nats-1]\n").unwrap();
+
+    let output = run_command(home.command(&["status", "oak.yaml"]).env("PATH", home.path()));
+
+    assert!(output.stderr.contains("Connection refused"), "{output:?}");
+}
+
+#[test]
 fn version_shows_the_commit_of_a_build_from_a_git_checkout() {
     let mut git = std::process::Command::new("git");
     git.current_dir(env!("CARGO_MANIFEST_DIR")).args(["ls-files", "--error-unmatch", "Cargo.toml"]);

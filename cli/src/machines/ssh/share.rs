@@ -120,6 +120,25 @@ pub(crate) async fn discover(
     Err(CliError::new(Reason::OperatorKey, message).with_next(next))
 }
 
+/// Checks that a machine of `spec` could be asked, before its forest is called unknown.
+///
+/// # Errors
+/// Fails with the cause of the first machine if none accepts a login.
+pub(crate) async fn require_reachable_machine(
+    spec: &ForestSpec,
+    cx: &CliCommandContext<'_>,
+) -> Result<(), CliError> {
+    let mut failures = Vec::new();
+    for machine in spec.machines.iter().filter_map(|machine| machine.parse::<MachineSpec>().ok()) {
+        // The client remembers the outcomes of `discover`, so this waits for nothing.
+        match cx.ssh.client(cx.env)?.connect_with_any_account(&machine.destination, None).await {
+            Ok(_) => return Ok(()),
+            Err(error) => failures.push(error),
+        }
+    }
+    failures.into_iter().next().map_or(Ok(()), Err)
+}
+
 /// A machine's signed document, whose signer is not trusted yet, and its copies of the other files.
 type MachineAnswer = (TrustedDocument, ShareCopies);
 

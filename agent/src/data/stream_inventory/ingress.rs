@@ -20,16 +20,21 @@ const INGRESS_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl StreamInventoryGatherer {
     /// Counts, for each account, the ingress servers that have served one of its MQTT clients. The others need no consumer
-    /// of retained messages yet.
-    pub(super) async fn count_mqtt_servers(&self, inventory: &StreamInventory) -> BTreeMap<String, usize> {
+    /// of retained messages yet. Returns `None` if this node's server cannot be asked.
+    pub(super) async fn count_mqtt_servers(
+        &self,
+        inventory: &StreamInventory,
+    ) -> Option<BTreeMap<String, usize>> {
         let streams = inventory.streams.iter().filter(|stream| is_mqtt_stream(&stream.name));
         let mut counts: BTreeMap<_, _> =
             streams.map(|stream| (account_of(&stream.name).to_owned(), 0)).collect();
         if counts.is_empty() {
-            return counts;
+            return Some(counts);
         }
 
-        let Ok(reader) = within_timeout(self.connect_reader()).await else { return counts };
+        let reader = within_timeout(self.connect_reader()).await.ok()?;
+        let mut ingress_servers = Vec::from_iter(&reader.routed);
+        ingress_servers.retain(|server| inventory.node_ids().all(|node| node != *server));
         let uses_global_account = self
             .context
             .observed
@@ -40,15 +45,12 @@ impl StreamInventoryGatherer {
         for (account, count) in &mut counts {
             let account =
                 if uses_global_account && account == DEFAULT_ACCOUNT { GLOBAL_ACCOUNT } else { account };
-            let mut queries = Vec::new();
-            for server in &reader.routed {
-                if inventory.node_ids().all(|node| node != server) {
-                    queries.push(timeout(MQTT_QUERY_TIMEOUT, reader.serves_mqtt(server, account)));
-                }
-            }
+            let queries = ingress_servers
+                .iter()
+                .map(|server| timeout(MQTT_QUERY_TIMEOUT, reader.serves_mqtt(server, account)));
             *count = join_all(queries).await.into_iter().filter(|answer| *answer == Ok(true)).count();
         }
-        counts
+        Some(counts)
     }
 
     /// Returns the clients of the ingress servers on the nodes in `responses`, by node id. One that does not answer is omitted.

@@ -100,6 +100,8 @@ struct StreamMonitor {
     events: mpsc::UnboundedSender<String>,
     /// The servers' reasons for not running a stream or a consumer, by its name, with the time at which they were asked.
     causes: BTreeMap<String, (Instant, Option<String>)>,
+    /// The last count of the servers with MQTT clients, so that a failed count hides no problem.
+    mqtt_servers: BTreeMap<String, usize>,
 }
 
 impl StreamMonitor {
@@ -112,7 +114,10 @@ impl StreamMonitor {
         mut inventory: StreamInventory,
         responses: StreamServerResponses,
     ) -> StreamHealthReport {
-        inventory.mqtt_servers = self.gatherer.count_mqtt_servers(&inventory).await;
+        if let Some(counts) = self.gatherer.count_mqtt_servers(&inventory).await {
+            self.mqtt_servers = counts;
+        }
+        inventory.mqtt_servers.clone_from(&self.mqtt_servers);
         for message in self.gatherer.update_history(&mut self.history.value, &inventory).await {
             tracing::warn!("{message}");
             // An event is lost only if the agent is stopping.
@@ -218,6 +223,7 @@ pub async fn run_stream_monitor(
         backlogs: PersistedValue::load(AgentStateFile::new(&gatherer.context.settings)).await,
         events,
         causes: BTreeMap::new(),
+        mqtt_servers: BTreeMap::new(),
     };
     let mut status_updates = gatherer.context.status_updates.clone();
     let mut suspects = SuspectLeaderGuard::default();

@@ -253,8 +253,7 @@ impl NodeServerProber {
         pid: Option<u32>,
         mut baseline: Option<EngineProbeResult>,
     ) -> Option<EngineProbeResult> {
-        if self.engine.pid != pid {
-            self.engine.pid = pid;
+        if self.engine.follow(pid) {
             self.stalls = ServerStallMonitor::default();
             baseline = None;
         }

@@ -33,11 +33,11 @@ pub struct EngineHealthProber {
     /// Last known client address of the engine.
     client_address: Option<SocketAddr>,
     /// Pid of the probed process.
-    pub pid: Option<u32>,
-    /// Cached pid and client port of a process whose `/varz` reports port 0.
-    discovered_port: Option<(u32, u16)>,
-    /// The pid and the reads of a process that has not finished starting.
-    store_load: Option<(u32, StoreLoadMonitor)>,
+    pid: Option<u32>,
+    /// The client port of that process, if its `/varz` reports port 0.
+    discovered_port: Option<u16>,
+    /// The reads of that process, until it has finished starting.
+    store_load: Option<StoreLoadMonitor>,
 }
 
 impl EngineHealthProber {
@@ -54,6 +54,17 @@ impl EngineHealthProber {
             discovered_port: None,
             store_load: None,
         })
+    }
+
+    /// Probes the process `pid` from now on. Returns whether that is another one than before.
+    pub fn follow(&mut self, pid: Option<u32>) -> bool {
+        if self.pid == pid {
+            return false;
+        }
+        self.pid = pid;
+        self.discovered_port = None;
+        self.store_load = None;
+        true
     }
 
     pub(super) fn connected_client(&self) -> Option<&NatsClient> {
@@ -154,15 +165,14 @@ impl EngineHealthProber {
     /// Returns the bytes that the engine has read, if it is still loading its store.
     fn measure_store_load(&mut self, healthz: &NatsResult<Healthz>) -> Option<u64> {
         let pid = self.pid?;
-        let has_started = healthz.as_ref().is_ok_and(|health| !health.is_starting());
-        self.store_load.take_if(|(loading_pid, _)| has_started || *loading_pid != pid);
-
         // A busy server can miss a probe, which leaves it in the state that it last reported.
-        if healthz.as_ref().is_ok_and(Healthz::is_starting) && self.store_load.is_none() {
-            self.store_load = Some((pid, StoreLoadMonitor::default()));
+        match healthz.as_ref().map(Healthz::is_starting) {
+            Ok(true) if self.store_load.is_none() => self.store_load = Some(StoreLoadMonitor::default()),
+            Ok(false) => self.store_load = None,
+            Ok(true) | Err(_) => {}
         }
 
-        let (_, monitor) = self.store_load.as_mut()?;
+        let monitor = self.store_load.as_mut()?;
         let bytes = proc::bytes_read(pid).ok()?;
         let is_loading = monitor.record(bytes, Instant::now());
         if is_loading { Some(bytes) } else { None }
@@ -177,14 +187,13 @@ impl EngineHealthProber {
     /// Finds the client port among the process's sockets, for when `/varz` reports 0.
     async fn discover_client_port(&mut self, target: &EngineProbeAddresses) -> Option<u16> {
         let pid = self.pid?;
-        if self.discovered_port.is_none_or(|(cached_pid, _)| cached_pid != pid) {
-            let name = target.node.as_str();
-            let monitor = target.monitor.port();
-            let port =
-                client_port::find_for_process(pid, name, monitor, self.monitor.request_timeout()).await?;
-            self.discovered_port = Some((pid, port));
+        if self.discovered_port.is_none() {
+            let timeout = self.monitor.request_timeout();
+            self.discovered_port =
+                client_port::find_for_process(pid, target.node.as_str(), target.monitor.port(), timeout)
+                    .await;
         }
-        self.discovered_port.map(|(_, port)| port)
+        self.discovered_port
     }
 
     /// Runs the client round trip and the JetStream API request. The latter is skipped without a meta leader,
@@ -214,15 +223,15 @@ impl EngineHealthProber {
 /// otherwise unknown or belongs to another server.
 fn resolve_client_address(target: &EngineProbeAddresses, varz: &NatsResult<Varz>) -> Option<SocketAddr> {
     let varz = varz.as_ref().ok().filter(|varz| varz.server_name == target.node.as_str())?;
-    Some(target.client.unwrap_or_else(|| {
-        let host = varz.host.parse().unwrap_or(target.monitor.ip());
-        SocketAddr::new(host, varz.port)
-    }))
+    if target.client.is_some() || varz.port == 0 {
+        return target.client;
+    }
+    Some(SocketAddr::new(varz.host.parse().unwrap_or(target.monitor.ip()), varz.port))
 }
 
 fn skipped_error() -> NatsServerRequestError {
     NatsServerRequestError::new(
         "client round trip",
-        "probe skipped because this node's server did not respond on the monitoring port",
+        "probe skipped because this node's server did not report its client port",
     )
 }

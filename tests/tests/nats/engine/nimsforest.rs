@@ -71,7 +71,7 @@ fn start_with_varz_port_zero() -> (EngineFixture, ChildGuard) {
 async fn probe_finds_the_client_port_when_varz_reports_port_0() {
     let (fixture, running) = start_with_varz_port_zero();
     let mut probe = probe();
-    probe.pid = Some(running.pid());
+    probe.follow(Some(running.pid()));
     let observed =
         probe_until(&mut probe, &fixture.target(None), |observed| observed.round_trip.is_ok()).await;
     assert_ne!(observed.varz.unwrap().port, 0);

@@ -19,7 +19,7 @@ pub(crate) fn reported_stream_health(probes: &[NodeProbeResult]) -> Option<Strea
 }
 
 /// Returns the stream health in an inventory that starts after this call. If no agent provides one, it returns the
-/// reported health, which is inconclusive unless the agents are too old or do not trust this machine.
+/// reported health, which is inconclusive unless the agents do not trust this machine.
 pub(crate) async fn fresh_stream_health(
     http: &NodeProbeHttpClient,
     probes: &[NodeProbeResult],
@@ -36,10 +36,16 @@ pub(crate) async fn fresh_stream_health(
     let responses = join_all(requests).await;
     let is_refused =
         responses.iter().any(|response| matches!(response, Err(NodeProbeError::Forbidden { .. })));
-    responses.into_iter().flatten().flatten().max_by_key(StreamHealthReport::rank).or_else(|| {
-        let reported = reported_stream_health(probes)?;
-        Some(StreamHealthReport { settling: reported.settling || !is_refused, ..reported })
-    })
+    if let Some(fresh) = responses.into_iter().flatten().flatten().max_by_key(StreamHealthReport::rank) {
+        return Some(fresh);
+    }
+
+    let mut reported = reported_stream_health(probes)?;
+    if !is_refused {
+        // No conclusion is drawn from a report that is settling.
+        reported.settling = true;
+    }
+    Some(reported)
 }
 
 impl LocatedForest<'_> {
@@ -52,6 +58,7 @@ impl LocatedForest<'_> {
         &self,
         probes: &[NodeProbeResult],
     ) -> Result<StreamInventory, CliError> {
+        // morpheus can run no command on the nodes of a hand-made forest.
         if self.provider.kind().is_none() {
             return stream_inventory(self.provider.http(), self.record.id.as_str(), probes).await;
         }

@@ -15,34 +15,43 @@ impl StreamInventory {
         let is_affected = |node: &str| operation.nodes().iter().any(|affected| affected == node);
         let others = || self.node_ids().filter(|node| !is_affected(node));
         let remaining = others().count() + usize::from(matches!(operation, ServerOperation::Replace { .. }));
-        let is_removal =
-            matches!(operation, ServerOperation::Remove { .. } | ServerOperation::Replace { .. })
-                && !operation.nodes().is_empty()
-                && remaining > 0;
-
-        let mut replicas = NIMSFOREST_STREAMS
-            .iter()
-            .filter_map(|name| self.stream(name))
-            .flat_map(|stream| &stream.replication.replicas);
-        let sheds_replicas = replicas.any(|replica| match remaining < MIN_NODES_FOR_FAILOVER {
-            true => replica.node_id != active,
-            false => is_affected(&replica.node_id) && self.has_read(&replica.node_id),
-        });
 
         let mut nodes = vec![active];
-        if matches!(operation, ServerOperation::Restart { .. }) && is_affected(active) {
-            // Any node that has replicas of NimsForest's streams can become the successor.
-            if let Some(river) = self.stream(RIVER) {
-                nodes.extend(others().filter(|node| river.replication.replica_on(node).is_some()));
+        match operation {
+            ServerOperation::Restart { .. } if is_affected(active) => {
+                // Any node that has replicas of NimsForest's streams can become the successor.
+                if let Some(river) = self.stream(RIVER) {
+                    nodes.extend(others().filter(|node| river.replication.replica_on(node).is_some()));
+                }
             }
-        } else if is_removal && is_affected(active) {
-            nodes.extend(others().filter(|node| self.has_read(node)).min());
-        } else if !is_removal || !sheds_replicas {
-            return Vec::new();
+            ServerOperation::Remove { nodes: removed } if removed.is_empty() || remaining == 0 => {
+                return Vec::new();
+            }
+            ServerOperation::Remove { .. } | ServerOperation::Replace { .. } => {
+                if is_affected(active) {
+                    // The failover controller prefers the smallest id.
+                    nodes.extend(others().filter(|node| self.has_read(node)).min());
+                } else if !self.sheds_nimsforest_replicas(operation.nodes(), remaining) {
+                    return Vec::new();
+                }
+            }
+            _ => return Vec::new(),
         }
 
         nodes.retain(|node| self.has_read(node));
         nodes
+    }
+
+    /// Returns whether NimsForest's streams give up a replica when only `remaining` nodes are left without the `removed`.
+    fn sheds_nimsforest_replicas(&self, removed: &[String], remaining: usize) -> bool {
+        let streams = NIMSFOREST_STREAMS.iter().filter_map(|name| self.stream(name));
+        let mut holders =
+            streams.flat_map(|stream| &stream.replication.replicas).map(|replica| &replica.node_id);
+        if remaining < MIN_NODES_FOR_FAILOVER {
+            // Without failover, only the active node keeps them.
+            return holders.any(|node| Some(node) != self.nimsforest_node.as_ref());
+        }
+        holders.any(|node| removed.contains(node) && self.has_read(node))
     }
 }
 

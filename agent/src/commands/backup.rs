@@ -23,7 +23,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::output::{print, print_diagnostic, print_json};
-use super::{AgentCliCommandError, CommandResult, cancel_when_input_ends, connect};
+use super::{CommandResult, cancel_when_input_ends, connect};
 use crate::cli::{CommonArgs, CreateBackupArgs};
 use crate::commands::rpc::caller::RpcCaller;
 use crate::config::AgentSettings;
@@ -101,7 +101,7 @@ fn backup_request<'a>(
 pub(super) fn check_bucket(
     settings: &AgentSettings,
     request: &CheckBucket,
-) -> Result<Option<StoragePermissions>, AgentCliCommandError> {
+) -> CommandResult<Option<StoragePermissions>> {
     let repository = open_bucket_repository(&request.bucket, &settings.forest)?;
     Ok(if request.is_read_only { repository.ids().map(|_| None)? } else { Some(repository.probe()?) })
 }
@@ -110,7 +110,7 @@ pub(super) fn to_target(
     settings: &AgentSettings,
     request: &BackUp,
     caller: &RpcCaller,
-) -> Result<BackupManifest, AgentCliCommandError> {
+) -> CommandResult<BackupManifest> {
     let document = &require_document(settings)?;
     let backup = backup_request(settings, document, &request.streams, &caller.cancel)?;
     let mode = if request.ends_restore {
@@ -128,7 +128,7 @@ pub(super) fn to_caller(
     settings: &AgentSettings,
     request: &BackUpToCaller,
     caller: &RpcCaller,
-) -> Result<BackupManifest, AgentCliCommandError> {
+) -> CommandResult<BackupManifest> {
     let document = &require_document(settings)?;
     let backup = backup_request(settings, document, &request.streams, &caller.cancel)?;
     let recipients = document.content().backup_recipients()?;
@@ -148,7 +148,7 @@ pub(super) fn plan_restore(
     settings: &AgentSettings,
     request: &PlanRestore,
     caller: &RpcCaller,
-) -> Result<RestorePlan, AgentCliCommandError> {
+) -> CommandResult<RestorePlan> {
     let PlanRestore { snapshots, location, .. } = request;
     run_cancellable(&caller.cancel, async {
         let repository = open_location(settings, location)?;
@@ -164,7 +164,7 @@ pub(super) fn restore(
     settings: &AgentSettings,
     request: &Restore,
     caller: &RpcCaller,
-) -> Result<RestoreReport, AgentCliCommandError> {
+) -> CommandResult<RestoreReport> {
     let PlanRestore { snapshots, location, .. } = &request.planned;
     let cancel = &caller.cancel;
     let restore = async {
@@ -295,7 +295,7 @@ fn send_progress(progress: &TransferProgress) {
 pub(super) fn verify_snapshots(
     request: &VerifySnapshots,
     caller: &RpcCaller,
-) -> Result<Vec<SnapshotVerification>, AgentCliCommandError> {
+) -> CommandResult<Vec<SnapshotVerification>> {
     let VerifySnapshots { snapshots, server_binary, scratch_dir } = request;
     let open_file = file_opener(None, caller);
     let source = &EncryptedSnapshots::new(snapshots, open_file);
@@ -362,7 +362,7 @@ fn block_on_with_signals<T>(
 fn run_cancellable<T>(
     cancel: &CancellationToken,
     future: impl Future<Output = Result<T, Fault>>,
-) -> Result<T, AgentCliCommandError> {
+) -> CommandResult<T> {
     Ok(block_on_with_signals(cancel, until_cancelled(cancel, future))?)
 }
 

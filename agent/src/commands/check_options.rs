@@ -2,17 +2,14 @@
 
 use forest_core::spec::server_config::{CheckOptionsOutput, ConfiguredServer, ServerConfig};
 
-use super::{AgentCliCommandError, try_block_on};
+use super::{CommandResult, try_block_on};
 use crate::config::AgentSettings;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::store::options::JetStreamStoreOptions;
 use crate::servers::engine::{configured_engine, nats_server};
 use crate::share;
 
-pub(super) fn perform(
-    settings: &AgentSettings,
-    config: &ServerConfig,
-) -> Result<CheckOptionsOutput, AgentCliCommandError> {
+pub(super) fn perform(settings: &AgentSettings, config: &ServerConfig) -> CommandResult<CheckOptionsOutput> {
     let variables = share::cached_forest_state(settings).map(|cached| cached.env).unwrap_or_default();
     let options = NodeServerOptions::resolve(settings, config, &variables)?;
 

@@ -8,11 +8,11 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::output::CheckStateOutput;
 
+use super::CommandResult;
 use super::output::{print, print_json};
-use super::{AgentCliCommandError, CommandResult};
 use crate::host::state_file::format;
 
-pub(super) fn perform(state_dir: &Path) -> Result<CheckStateOutput, AgentCliCommandError> {
+pub(super) fn perform(state_dir: &Path) -> CommandResult<CheckStateOutput> {
     super::require_readable_state(state_dir)?;
     if state_dir.exists() && !state_dir.is_dir() {
         let message = format!("{} is not a directory", state_dir.display());

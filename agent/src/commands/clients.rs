@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
-use super::{AgentCliCommandError, block_on};
+use super::{CommandResult, block_on};
 use crate::config::AgentSettings;
 use crate::servers::ingress::INGRESS_NAME_PREFIX;
 use crate::share;
@@ -74,7 +74,7 @@ struct ConnectionDetails {
     out_msgs: u64,
 }
 
-pub(super) fn perform(settings: &AgentSettings) -> Result<ClientListOutput, AgentCliCommandError> {
+pub(super) fn perform(settings: &AgentSettings) -> CommandResult<ClientListOutput> {
     let responses = block_on(query_accounts(settings))?
         .map_err(|err| Fault::new(Reason::NatsUnreachable, format!("failed to list the clients: {err}")))?;
     Ok(merge_responses(responses))

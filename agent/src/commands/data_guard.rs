@@ -13,7 +13,7 @@ use forest_core::streams::{DataSafetyReport, InventoryCompleteness, ServerOperat
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::AgentCliCommandError;
+use super::CommandResult;
 use super::output::{print, print_diagnostic, print_json, print_plan};
 use crate::agent_client::{self, AgentEndpoint};
 use crate::config::AgentSettings;
@@ -79,12 +79,12 @@ impl NodeDataGuard {
     }
 
     /// Checks that the remaining nodes can take the streams of the node that leaves.
-    pub(super) fn require_movable(&self) -> Result<(), AgentCliCommandError> {
+    pub(super) fn require_movable(&self) -> CommandResult<()> {
         Ok(self.guard.plan().require_movable()?)
     }
 
     /// Checks that the command may proceed, and shows the plan if it does.
-    pub(super) fn approve(&self, accept_data_loss: bool) -> Result<(), AgentCliCommandError> {
+    pub(super) fn approve(&self, accept_data_loss: bool) -> CommandResult<()> {
         let plan = self.guard.plan();
         plan.approve(accept_data_loss)?;
         if !plan.is_empty() {
@@ -94,7 +94,7 @@ impl NodeDataGuard {
     }
 
     /// Compares the streams and consumers with their state before the command, and fails if any is worse off.
-    pub(super) async fn verify(&self) -> Result<(), AgentCliCommandError> {
+    pub(super) async fn verify(&self) -> CommandResult<()> {
         require_no_regression(&self.guard.compare(async || read_streams(&self.agents).await).await)
     }
 
@@ -105,7 +105,7 @@ impl NodeDataGuard {
 }
 
 /// Prints any gap in a comparison, and fails if it found a regression.
-pub(super) fn require_no_regression(report: &DataSafetyReport) -> Result<(), AgentCliCommandError> {
+pub(super) fn require_no_regression(report: &DataSafetyReport) -> CommandResult<()> {
     for line in report.render().lines().filter(|line| !line.is_empty()) {
         print_diagnostic(line);
     }

@@ -20,17 +20,14 @@ use serde_json::{Map, Value};
 use tokio_util::sync::CancellationToken;
 
 use super::output::print_warning;
-use super::{AgentCliCommandError, connect, try_block_on};
+use super::{CommandResult, connect, try_block_on};
 use crate::agent_client::{AgentClusterObserver, local_address};
 use crate::config::AgentSettings;
 use crate::data::backup::temp_server::{TempNatsServer, TempServerOptions};
 use crate::membership::rescue::system_client;
 use crate::servers::engine::EngineProperties;
 
-pub(super) fn plan(
-    settings: &AgentSettings,
-    request: &PlanDeclarations,
-) -> Result<DeclarationPlan, AgentCliCommandError> {
+pub(super) fn plan(settings: &AgentSettings, request: &PlanDeclarations) -> CommandResult<DeclarationPlan> {
     let spec = &request.spec;
     try_block_on(async { open(settings, spec).await?.plan(request, start_rehearsal(settings, spec)).await })
 }
@@ -39,7 +36,7 @@ pub(super) fn apply(
     settings: &AgentSettings,
     request: &ApplyDeclarations,
     cancel: &CancellationToken,
-) -> Result<Vec<DeclarationRefusal>, AgentCliCommandError> {
+) -> CommandResult<Vec<DeclarationRefusal>> {
     let spec = &request.planned.spec;
     // A new forest had no plan that could have said so.
     let rehearsal = start_rehearsal(settings, spec)
@@ -49,17 +46,14 @@ pub(super) fn apply(
     })
 }
 
-pub(super) fn await_streams(settings: &AgentSettings, spec: &ForestSpec) -> Result<(), AgentCliCommandError> {
+pub(super) fn await_streams(settings: &AgentSettings, spec: &ForestSpec) -> CommandResult<()> {
     try_block_on(async {
         let nats = connect(settings, Reason::DeclarationFailed).await?;
         declared::await_streams(&nats, spec).await.map_err(failure)
     })
 }
 
-pub(super) fn export(
-    settings: &AgentSettings,
-    request: &ExportDeclarations,
-) -> Result<ForestSpec, AgentCliCommandError> {
+pub(super) fn export(settings: &AgentSettings, request: &ExportDeclarations) -> CommandResult<ForestSpec> {
     let excluded = EngineProperties::of(settings).self_managed_streams;
     try_block_on(async { open(settings, &request.spec).await?.export(request, excluded).await })
 }

@@ -91,7 +91,7 @@ pub(super) fn perform(
     environment: &ProcessEnv,
     request: &Forget,
     dry_run: bool,
-) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
+) -> CommandResult<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>> {
     create_trusted_dir(&settings.runtime_dir)?;
     // The request of a killed morpheus keeps running. Two removals would each claim some streams and wait for the rest.
     let _lock = try_block_on(super::upgrade::acquire_upgrade_lock(settings, REMOVAL_TIMEOUT))?;
@@ -145,7 +145,7 @@ fn render(output: &ForgetOutput, already_removed: bool) -> String {
 
 impl ForgetDeadNodeCommand<'_> {
     /// Removes the nodes. A dry run breaks off with the plan once all preconditions have been checked.
-    async fn run(mut self) -> Result<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>, AgentCliCommandError> {
+    async fn run(mut self) -> CommandResult<ControlFlow<NodeDataGuard, ForgetDeadNodeOutput>> {
         let Forget { mut nodes, accept_data_loss, rescue, compromised } = self.request.clone();
         let dir = self.share_client.directory().open().await.map_err(register::to_command_error)?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
@@ -260,7 +260,7 @@ impl ForgetDeadNodeCommand<'_> {
 
     /// Removes the witnesses that an unfinished departure leaves behind: the leaving node's own, and a replacement on a
     /// dead node, for which the departure would wait indefinitely. A survivor then starts a new one.
-    async fn remove_stranded_witnesses(&self, dir: &OpenedShare) -> Result<(), AgentCliCommandError> {
+    async fn remove_stranded_witnesses(&self, dir: &OpenedShare) -> CommandResult<()> {
         let (_, record) = self.read_cluster_state(dir).await?;
         let Some(leaving) = record.leaving else { return Ok(()) };
         let dead = record.witness.filter(|witness| self.names.contains(&witness.node));
@@ -382,10 +382,7 @@ impl ForgetDeadNodeCommand<'_> {
         self.names.iter().any(|node| stream.replication.replica_on(node).is_some())
     }
 
-    async fn read_cluster_state(
-        &self,
-        dir: &OpenedShare,
-    ) -> Result<(Registry, SharedClusterRecord), AgentCliCommandError> {
+    async fn read_cluster_state(&self, dir: &OpenedShare) -> CommandResult<(Registry, SharedClusterRecord)> {
         let registry = self.share_client.read_verified(dir).await?;
         let file = self.cluster_records.read_current(dir).await?;
         let record = file.record().cloned().ok_or_else(|| {
@@ -409,7 +406,7 @@ impl ForgetDeadNodeCommand<'_> {
         node: &NodeId,
         registry: &Registry,
         record: &SharedClusterRecord,
-    ) -> Result<(), AgentCliCommandError> {
+    ) -> CommandResult<()> {
         let settings = self.settings;
         if *node == settings.node {
             let message = format!("cannot forget {node}: it is the node that this command is running on");
@@ -466,7 +463,7 @@ impl ForgetDeadNodeCommand<'_> {
     }
 
     /// Records that `node` is dead, and waits until the agents have removed it.
-    async fn remove(&self, node: &NodeId, dir: &OpenedShare) -> Result<(), AgentCliCommandError> {
+    async fn remove(&self, node: &NodeId, dir: &OpenedShare) -> CommandResult<()> {
         let dead = node.clone();
         let takes_over = self.takes_over_departure();
         self.cluster_records

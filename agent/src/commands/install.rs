@@ -30,7 +30,7 @@ pub(super) fn perform(
     settings: &AgentSettings,
     config: &Path,
     environment: &ProcessEnv,
-) -> Result<SystemdInstallOutcome, AgentCliCommandError> {
+) -> CommandResult<SystemdInstallOutcome> {
     preflight::check_binary_versions(settings)?;
     if !Path::new(SYSTEMD_RUNTIME_DIR).is_dir() {
         let message = "cannot install the units: systemd is not running (/run/systemd/system does not \

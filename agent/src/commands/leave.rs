@@ -45,7 +45,7 @@ pub(super) fn run(
 }
 
 /// Leaves the forest. A refusal is an error without a remedy, because that would name options of this program.
-pub(super) fn perform(settings: &AgentSettings, options: Leave) -> Result<LeaveOutput, AgentCliCommandError> {
+pub(super) fn perform(settings: &AgentSettings, options: Leave) -> CommandResult<LeaveOutput> {
     let request = leave(settings, options)?;
     if request.state == NodeLeaveStatus::Refused {
         let reason = request.reason.and_then(|code| code.known()).unwrap_or(Reason::AgentIncompatible);
@@ -61,7 +61,7 @@ fn request_in_progress(settings: &AgentSettings) -> Option<NodeLeaveRequest> {
 fn plan(
     settings: &AgentSettings,
     in_progress: Option<&NodeLeaveRequest>,
-) -> Result<(ServerOperation, NodeDataGuard), AgentCliCommandError> {
+) -> CommandResult<(ServerOperation, NodeDataGuard)> {
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
     try_block_on(daemon_report(settings))?;
     let is_evacuated = in_progress.is_some_and(is_departing);
@@ -75,7 +75,7 @@ fn plan(
 fn leave(
     settings: &AgentSettings,
     Leave { force, accept_data_loss }: Leave,
-) -> Result<NodeLeaveRequest, AgentCliCommandError> {
+) -> CommandResult<NodeLeaveRequest> {
     // The daemon of a node that has left may have been stopped since.
     if let Some(request) = already_left(settings) {
         return Ok(request);

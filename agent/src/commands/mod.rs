@@ -261,7 +261,7 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
 ///
 /// An unknown format exits with [`EXIT_CONFIG`], so that systemd does not restart the agent every second. The message
 /// includes the reason code because there is no /health to report it.
-fn require_readable_state(state_dir: &Path) -> Result<(), AgentCliCommandError> {
+fn require_readable_state(state_dir: &Path) -> CommandResult<()> {
     format::check(state_dir).map_err(|mut fault| {
         if fault.reason != Reason::StateFormat {
             return fault.into();
@@ -363,7 +363,7 @@ async fn connect(settings: &AgentSettings, reason: Reason) -> Result<NatsClient,
 }
 
 /// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.
-fn block_on<T>(future: impl Future<Output = T>) -> Result<T, AgentCliCommandError> {
+fn block_on<T>(future: impl Future<Output = T>) -> CommandResult<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.map_err(|err| AgentCliCommandError::new(Reason::NoRuntime, err))?.block_on(future))
 }
@@ -371,12 +371,12 @@ fn block_on<T>(future: impl Future<Output = T>) -> Result<T, AgentCliCommandErro
 /// Runs a fallible future like [`block_on`], and makes its error the command's error.
 fn try_block_on<T, E: Into<AgentCliCommandError>>(
     future: impl Future<Output = Result<T, E>>,
-) -> Result<T, AgentCliCommandError> {
+) -> CommandResult<T> {
     block_on(future)?.map_err(Into::into)
 }
 
 /// Cancels a scheduled job when the daemon closes the job's standard input, or dies.
-fn cancel_when_input_ends(cancel: CancellationToken) -> Result<(), AgentCliCommandError> {
+fn cancel_when_input_ends(cancel: CancellationToken) -> CommandResult<()> {
     let wait = move || {
         // An error ends the input too.
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
@@ -395,7 +395,7 @@ async fn call_daemon<T: DeserializeOwned>(
 }
 
 /// Has the daemon perform an rpc request, and waits for its output.
-fn forward<R: AgentRequest>(settings: &AgentSettings, request: R) -> Result<R::Output, AgentCliCommandError> {
+fn forward<R: AgentRequest>(settings: &AgentSettings, request: R) -> CommandResult<R::Output> {
     try_block_on(call_daemon(settings, ControlRequest::from(request)))
 }
 
@@ -404,7 +404,7 @@ async fn daemon_report(settings: &AgentSettings) -> Result<HealthReport, Fault> 
     call_daemon(settings, ControlRequest::Status { wait: Duration::ZERO }).await
 }
 
-type CommandResult = Result<ExitCode, AgentCliCommandError>;
+type CommandResult<T = ExitCode> = Result<T, AgentCliCommandError>;
 
 #[cfg(test)]
 mod tests {

@@ -53,7 +53,7 @@ fn listener_from_stdin() -> io::Result<UnixListener> {
 }
 
 /// Returns whether a request has arrived within [`IDLE_TIMEOUT`].
-fn wait_for_request(listener: &UnixListener) -> Result<bool, AgentCliCommandError> {
+fn wait_for_request(listener: &UnixListener) -> CommandResult<bool> {
     let timeout = Timespec::try_from(IDLE_TIMEOUT).ok();
     let ready = poll(&mut [PollFd::new(listener, PollFlags::IN)], timeout.as_ref());
     ready.map(|ready| ready > 0).map_err(|err| AgentCliCommandError::new(Reason::NoSocket, err))

@@ -3,13 +3,13 @@
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 
-use super::{AgentCliCommandError, try_block_on};
+use super::{CommandResult, try_block_on};
 use crate::config::AgentSettings;
 use crate::health::notifier::webhook;
 use crate::share;
 
 /// Returns the keys of the spec whose URLs have accepted a request.
-pub(super) fn perform(settings: &AgentSettings) -> Result<Vec<String>, AgentCliCommandError> {
+pub(super) fn perform(settings: &AgentSettings) -> CommandResult<Vec<String>> {
     let urls = share::authorized_document(settings).and_then(|document| document.content().notify_urls());
     let urls = urls.ok_or_else(|| {
         Fault::new(Reason::NotificationFailed, format!("forest {} has no URL to notify", settings.forest))

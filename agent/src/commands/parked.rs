@@ -8,7 +8,7 @@ use forest_core::output::{ParkedEvent, ParkedEventsOutput};
 use forest_core::rpc::ParkedEvents;
 
 use super::output::{print_output, render_table};
-use super::{AgentCliCommandError, CommandResult, connect, try_block_on};
+use super::{CommandResult, connect, try_block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::nimsforest::queue::parked;
@@ -22,10 +22,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, request: &Parke
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn perform(
-    settings: &AgentSettings,
-    request: &ParkedEvents,
-) -> Result<ParkedEventsOutput, AgentCliCommandError> {
+pub(super) fn perform(settings: &AgentSettings, request: &ParkedEvents) -> CommandResult<ParkedEventsOutput> {
     if !EngineProperties::of(settings).has_standby_server {
         let message = format!("only NimsForest parks events, and forest {} does not run it", settings.forest);
         return Err(Fault::new(Reason::NotSupported, message)

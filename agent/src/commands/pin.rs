@@ -54,7 +54,7 @@ pub(super) fn perform(
     settings: &AgentSettings,
     config: &Path,
     new: &OperatorPins,
-) -> Result<PinOutput, AgentCliCommandError> {
+) -> CommandResult<PinOutput> {
     let mut pins = settings.operator.clone();
     if !new.keys.is_empty() {
         pins = OperatorPins { min_counter: new.min_counter.max(1), ..new.clone() };
@@ -70,11 +70,7 @@ pub(super) fn perform(
 }
 
 /// Writes `pins` to agent.yaml, and makes a running agent read it.
-async fn apply(
-    settings: &AgentSettings,
-    config: &Path,
-    pins: &OperatorPins,
-) -> Result<(), AgentCliCommandError> {
+async fn apply(settings: &AgentSettings, config: &Path, pins: &OperatorPins) -> CommandResult<()> {
     // The lock is in this directory, which does not exist before the agent's first start.
     atomic_file::create_trusted_dir(&settings.state_dir)?;
     let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;

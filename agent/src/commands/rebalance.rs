@@ -28,7 +28,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, args: &Rebalanc
 }
 
 /// Fails if one of `nodes` is not in this node's copy of the registry, because the plan would ignore it.
-fn require_registered(settings: &AgentSettings, nodes: &[NodeId]) -> Result<(), AgentCliCommandError> {
+fn require_registered(settings: &AgentSettings, nodes: &[NodeId]) -> CommandResult<()> {
     let Some(registry) = RegistryCache::new(settings).registry() else { return Ok(()) };
     let forest = &settings.forest;
     for node in nodes {

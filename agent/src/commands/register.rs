@@ -75,7 +75,7 @@ impl RegisterNodeOutput {
 async fn register(
     settings: &Arc<AgentSettings>,
     share_client: &ShareClient,
-) -> Result<RegisterNodeOutput, AgentCliCommandError> {
+) -> CommandResult<RegisterNodeOutput> {
     let dir = share_client.directory().open().await.map_err(to_command_error)?;
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
@@ -114,7 +114,7 @@ async fn register(
 async fn preview(
     settings: &Arc<AgentSettings>,
     share_client: &ShareClient,
-) -> Result<RegisterNodeOutput, AgentCliCommandError> {
+) -> CommandResult<RegisterNodeOutput> {
     let dir = share_client.directory().find().await.map_err(to_command_error)?;
     let empty = || (<Registry as SharedFile>::empty(), Vec::new());
     let (file, bytes) = match &dir {

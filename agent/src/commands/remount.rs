@@ -46,7 +46,7 @@ pub(super) fn perform(
     settings: &AgentSettings,
     config: &Path,
     account: &Remount,
-) -> Result<RemountOutput, AgentCliCommandError> {
+) -> CommandResult<RemountOutput> {
     let (old, new) = try_block_on(async {
         let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
         // Reload the settings, because they may have changed while this command waited for the lock.
@@ -69,7 +69,7 @@ pub(super) fn perform(
     })
 }
 
-fn read_account() -> Result<Remount, AgentCliCommandError> {
+fn read_account() -> CommandResult<Remount> {
     let usage_error = |message: String| {
         let error = format!(
             "failed to read an account from standard input ({message}); expected {{\"source\": \
@@ -96,7 +96,7 @@ struct RemountShareCommand<'a> {
 }
 
 impl RemountShareCommand<'_> {
-    async fn run(&self, account: &Remount) -> Result<ShareSettings, AgentCliCommandError> {
+    async fn run(&self, account: &Remount) -> CommandResult<ShareSettings> {
         let password_file = self.password_file(&account.username)?;
         let text = yaml::load(self.config).map_err(|err| AgentCliCommandError::new(err.reason(), err))?;
         let edited_yaml =
@@ -123,7 +123,7 @@ impl RemountShareCommand<'_> {
 
     /// Returns the password file for `username`. Each account has its own file, so that replacing `agent.yaml` switches
     /// accounts atomically.
-    fn password_file(&self, username: &str) -> Result<PathBuf, AgentCliCommandError> {
+    fn password_file(&self, username: &str) -> CommandResult<PathBuf> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if username.is_empty() || username.starts_with('.') || !username.chars().all(is_allowed) {
             let message =
@@ -140,7 +140,7 @@ impl RemountShareCommand<'_> {
         edited_yaml: &str,
         account: &Remount,
         password_file: &Path,
-    ) -> Result<ShareSettings, AgentCliCommandError> {
+    ) -> CommandResult<ShareSettings> {
         let mut parsed = AgentSettings::parse(edited_yaml, self.config).map_err(|err| {
             let message =
                 format!("the configuration would be invalid with this account: {err}; nothing was changed");
@@ -159,7 +159,7 @@ impl RemountShareCommand<'_> {
 
     /// Checks that the new share account gives access to a registry that contains this forest. Uses a temporary
     /// mountpoint, and first detaches anything that an earlier attempt left there.
-    async fn test_account(&self, new: &ShareSettings, password: &Secret) -> Result<(), AgentCliCommandError> {
+    async fn test_account(&self, new: &ShareSettings, password: &Secret) -> CommandResult<()> {
         let temp_path = |name: &str| self.settings.runtime_dir.join(name);
         let mountpoint = temp_path("share.trial");
         let password_file = temp_path("share.trial.password");
@@ -183,7 +183,7 @@ impl RemountShareCommand<'_> {
         result
     }
 
-    async fn check_registry_has_forest(&self, mountpoint: &Path) -> Result<(), AgentCliCommandError> {
+    async fn check_registry_has_forest(&self, mountpoint: &Path) -> CommandResult<()> {
         let relative_path = self.settings.registry.strip_prefix(&self.share.mountpoint);
         let relative_path = relative_path.unwrap_or(Path::new("registry.json"));
         let refusal = |problem: String| {
@@ -220,7 +220,7 @@ async fn read_registry(path: PathBuf) -> anyhow::Result<Registry> {
 
 /// Replaces the share's mount. The old one is detached even if it hangs, and files that are open on it stay open.
 /// Retries, because the mount helper may just have read the old `agent.yaml` and mounted the old share again.
-async fn replace_mount(new: &ShareSettings) -> Result<(), AgentCliCommandError> {
+async fn replace_mount(new: &ShareSettings) -> CommandResult<()> {
     let step = ShareMountStep::new(new.clone());
     for _ in 0..MAX_MOUNT_ATTEMPTS {
         step.detach_all().await?;

@@ -14,9 +14,7 @@ use forest_core::streams::ServerOperation;
 
 use super::data_guard::NodeDataGuard;
 use super::output::{print, print_diagnostic, print_json};
-use super::{
-    AgentCliCommandError, CommandResult, block_on, call_daemon, daemon_report, forward, try_block_on, verify,
-};
+use super::{CommandResult, block_on, call_daemon, daemon_report, forward, try_block_on, verify};
 use crate::agent_client::{fetch_streams, local_address};
 use crate::cli::{CommonArgs, DataSafetyArgs};
 use crate::config::AgentSettings;
@@ -39,11 +37,11 @@ pub(super) fn run(
 
 /// Checks that a restart loses no data without the operator's consent. A rollback is exempt, because the change that it
 /// undoes may have made the streams unreadable.
-pub(super) fn approve(settings: &AgentSettings, options: RestartOptions) -> Result<(), AgentCliCommandError> {
+pub(super) fn approve(settings: &AgentSettings, options: RestartOptions) -> CommandResult<()> {
     if options.is_rollback { Ok(()) } else { plan(settings)?.approve(options.accept_data_loss) }
 }
 
-pub(super) fn plan(settings: &AgentSettings) -> Result<NodeDataGuard, AgentCliCommandError> {
+pub(super) fn plan(settings: &AgentSettings) -> CommandResult<NodeDataGuard> {
     // Without a daemon the streams cannot be read either, and this error says what to do about it.
     try_block_on(daemon_report(settings))?;
     block_on(NodeDataGuard::check_restart(settings))
@@ -80,7 +78,7 @@ pub(super) fn accept_empty_store(
 }
 
 /// Compares this node's replicas of interest streams with the others, and rebuilds those that have skipped messages.
-fn repair_copied_replicas(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
+fn repair_copied_replicas(settings: &AgentSettings) -> CommandResult<()> {
     let inventory = block_on(fetch_streams(local_address(settings.listen.health)))?
         .map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;
 

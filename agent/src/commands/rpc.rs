@@ -20,9 +20,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::caller::RpcCaller;
 use super::{
-    AgentCliCommandError, ProcessEnv, backup, block_on, call_daemon, check_options, check_state, clients,
-    connect, declarations, forget, install, leave, notify, output, parked, pin, remount,
-    require_readable_state, restart, streams, try_block_on, uninstall, upgrade, verify, webhooks,
+    AgentCliCommandError, CommandResult, ProcessEnv, backup, block_on, call_daemon, check_options,
+    check_state, clients, connect, declarations, forget, install, leave, notify, output, parked, pin,
+    remount, require_readable_state, restart, streams, try_block_on, uninstall, upgrade, verify, webhooks,
 };
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -38,7 +38,7 @@ pub(super) fn run(config: &Path, environment: &ProcessEnv) -> ExitCode {
     ExitCode::from(failure.exit_code)
 }
 
-fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandError> {
+fn serve(config: &Path, environment: &ProcessEnv) -> CommandResult<()> {
     use AnyAgentRequest as Request;
 
     let (caller, request) = RpcCaller::accept()?;
@@ -143,10 +143,7 @@ fn serve(config: &Path, environment: &ProcessEnv) -> Result<(), AgentCliCommandE
 }
 
 /// Sends a successful result. The request is passed so that the compiler checks the type of its output.
-fn reply<R: AgentRequest>(
-    _: &R,
-    result: Result<R::Output, AgentCliCommandError>,
-) -> Result<(), AgentCliCommandError> {
+fn reply<R: AgentRequest>(_: &R, result: CommandResult<R::Output>) -> CommandResult<()> {
     send_result(result?)
 }
 
@@ -155,7 +152,7 @@ fn relay(
     settings: &AgentSettings,
     request: AnyAgentRequest,
     cancel: &CancellationToken,
-) -> Result<(), AgentCliCommandError> {
+) -> CommandResult<()> {
     let call = call_daemon::<Value>(settings, ControlRequest::Rpc(Box::new(request)));
     match block_on(cancel.run_until_cancelled(call))? {
         Some(result) => send_result(result?),
@@ -163,19 +160,19 @@ fn relay(
     }
 }
 
-fn send_result(output: impl Serialize) -> Result<(), AgentCliCommandError> {
+fn send_result(output: impl Serialize) -> CommandResult<()> {
     rpc::write_line(io::stdout(), &RpcMessage::Result(output))
         .map_err(|err| Fault::new(Reason::Interrupted, format!("failed to send the result: {err}")).into())
 }
 
-fn wake_daemon(settings: &AgentSettings) -> Result<(), AgentCliCommandError> {
+fn wake_daemon(settings: &AgentSettings) -> CommandResult<()> {
     try_block_on(call_daemon(settings, ControlRequest::Reconcile))
 }
 
 fn deliver_document(
     settings: &AgentSettings,
     file: &SignedForestDocument,
-) -> Result<SignedDocumentVersion, AgentCliCommandError> {
+) -> CommandResult<SignedDocumentVersion> {
     let version = share::deliver_document(settings, file)?;
     match wake_daemon(settings) {
         // A stopped agent reads the document when it starts.
@@ -187,7 +184,7 @@ fn deliver_document(
 fn close_sequence_gap(
     settings: &AgentSettings,
     rpc::CloseSequenceGap { stream, consumers, dry_run }: &rpc::CloseSequenceGap,
-) -> Result<Option<SequenceGap>, AgentCliCommandError> {
+) -> CommandResult<Option<SequenceGap>> {
     try_block_on(async {
         let nats = connect(settings, Reason::ConsumerAhead).await?;
         let (verb, result) = if *dry_run {
@@ -201,6 +198,6 @@ fn close_sequence_gap(
     })
 }
 
-fn reboot() -> Result<(), AgentCliCommandError> {
+fn reboot() -> CommandResult<()> {
     install::systemctl(&["reboot"]).map_err(|err| AgentCliCommandError::new(Reason::RebootFailed, err))
 }

@@ -143,7 +143,7 @@ fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
         .build()
 }
 
-fn acquire_instance_lock(path: &Path) -> Result<SingleInstanceLock, AgentCliCommandError> {
+fn acquire_instance_lock(path: &Path) -> CommandResult<SingleInstanceLock> {
     let result = match SingleInstanceLock::from_inherited(path) {
         Ok(Some(lock)) => {
             tracing::info!(
@@ -189,7 +189,7 @@ async fn serve(
     environment: &ProcessEnv,
     signals: &BlockedSignals,
     ports: &ApplicationPorts,
-) -> Result<StopOrReloadSignal, AgentCliCommandError> {
+) -> CommandResult<StopOrReloadSignal> {
     let panics = watch_panics();
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
     let weak_signal_tx = signal_tx.downgrade();
@@ -301,7 +301,7 @@ async fn serve(
 fn watch_registry(
     settings: &AgentSettings,
     share: BuiltInShare,
-) -> Result<(RegistryWatcher, RegistryChangeReceiver), AgentCliCommandError> {
+) -> CommandResult<(RegistryWatcher, RegistryChangeReceiver)> {
     let started = match settings.has_built_in_share {
         true => RegistryWatcher::poll_stamp(move || share.stamp().ok()),
         false => RegistryWatcher::start(settings),
@@ -313,7 +313,7 @@ fn watch_registry(
 fn forward_signals(
     signals: &BlockedSignals,
     requests: mpsc::UnboundedSender<StopOrReloadSignal>,
-) -> Result<SignalListener, AgentCliCommandError> {
+) -> CommandResult<SignalListener> {
     if signals.is_stop_requested() {
         // The send cannot fail, because the caller holds the receiver.
         let _ = requests.send(StopOrReloadSignal::Stop);
@@ -326,7 +326,7 @@ fn forward_signals(
 fn open_supervisor_factory(
     settings: &AgentSettings,
     environment: &ProcessEnv,
-) -> Result<SupervisorFactory, AgentCliCommandError> {
+) -> CommandResult<SupervisorFactory> {
     let factory =
         SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, environment.child_env.clone())?;
     Ok(factory.with_log_filter(build_log_filter(settings)))

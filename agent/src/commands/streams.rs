@@ -11,14 +11,14 @@ use forest_core::streams::{
 };
 
 use super::output::{print_output, render_table};
-use super::{AgentCliCommandError, CommandResult, block_on};
+use super::{CommandResult, block_on};
 use crate::agent_client;
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 use crate::host::state_file::AgentStateFile;
 use crate::share::accepted_document;
 
-pub(super) fn perform(settings: &AgentSettings) -> Result<StreamInventory, AgentCliCommandError> {
+pub(super) fn perform(settings: &AgentSettings) -> CommandResult<StreamInventory> {
     let inventory =
         block_on(agent_client::fetch_streams(agent_client::local_address(settings.listen.health)))?;
     let mut inventory = inventory.map_err(|err| Fault::new(Reason::AgentUnreachable, err.to_string()))?;

@@ -97,7 +97,7 @@ pub(super) fn perform(
     config: &Path,
     environment: &ProcessEnv,
     delete_data: bool,
-) -> Result<UninstallOutput, AgentCliCommandError> {
+) -> CommandResult<UninstallOutput> {
     for dir in [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir] {
         if EngineOwnedDir::open(dir).is_err_and(|err| err.kind() == ErrorKind::PermissionDenied) {
             let message = format!("failed to read {}: permission denied; nothing was removed", dir.display());
@@ -196,7 +196,7 @@ fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
 async fn stop_orphaned_children(
     settings: &AgentSettings,
     environment: &ProcessEnv,
-) -> Result<Option<SingleInstanceLock>, AgentCliCommandError> {
+) -> CommandResult<Option<SingleInstanceLock>> {
     let lock = StateFileKind::InstanceLock.path(settings);
     // Without the lock file, no agent has ever run here.
     if !lock.exists() {
@@ -271,7 +271,7 @@ impl UninstallReport {
         let _ = fs::remove_dir(dir);
     }
 
-    fn into_output(self) -> Result<UninstallOutput, AgentCliCommandError> {
+    fn into_output(self) -> CommandResult<UninstallOutput> {
         let Self { removed, kept, failed, .. } = self;
         if !failed.is_empty() {
             let error = format!(

@@ -91,7 +91,7 @@ pub(super) fn perform(
     config: &Path,
     environment: &ProcessEnv,
     request: &Upgrade,
-) -> Result<HealthReport, AgentCliCommandError> {
+) -> CommandResult<HealthReport> {
     let _lock = try_block_on(acquire_upgrade_lock(settings, request.restart.wait))?;
     // The previous holder of the lock may have edited the file.
     let settings = &AgentSettings::load(config)?;
@@ -122,7 +122,7 @@ fn restarts_engine(request: &Upgrade, report: &HealthReport) -> bool {
 pub(super) async fn acquire_upgrade_lock(
     settings: &AgentSettings,
     wait: Duration,
-) -> Result<SingleInstanceLock, AgentCliCommandError> {
+) -> CommandResult<SingleInstanceLock> {
     let poller = Poller::new(wait, LOCK_POLL_INTERVAL);
     loop {
         match SingleInstanceLock::acquire(&StateFileKind::UpgradeLock.path(settings)) {
@@ -214,7 +214,7 @@ struct NodeBinariesUpgradeCommand<'a> {
 
 impl NodeBinariesUpgradeCommand<'_> {
     /// Fetches and checks the binaries of a dry run.
-    async fn check_binaries(&self, request: &Upgrade) -> Result<(), AgentCliCommandError> {
+    async fn check_binaries(&self, request: &Upgrade) -> CommandResult<()> {
         self.check_servers(request).await?;
         self.config_with_downloads(request)?;
         if let Some(agent) = &request.agent {
@@ -227,7 +227,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         Ok(())
     }
 
-    async fn run(&self, request: &Upgrade) -> Result<HealthReport, AgentCliCommandError> {
+    async fn run(&self, request: &Upgrade) -> CommandResult<HealthReport> {
         let Upgrade { agent, restart, .. } = request;
         self.check_servers(request).await?;
 
@@ -271,7 +271,7 @@ impl NodeBinariesUpgradeCommand<'_> {
 
     /// Checks that the new servers may run on this store. Each binary is downloaded to a temporary path and queried
     /// before anything is replaced.
-    async fn check_servers(&self, request: &Upgrade) -> Result<(), AgentCliCommandError> {
+    async fn check_servers(&self, request: &Upgrade) -> CommandResult<()> {
         for (server, download) in ServerBinary::named_in(request) {
             let binary = server.path(self.settings);
             let display_url = redact_url(&download.url);
@@ -304,7 +304,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         candidate: PathBuf,
         display_url: &str,
         request: &Upgrade,
-    ) -> Result<(), AgentCliCommandError> {
+    ) -> CommandResult<()> {
         check_executable(&candidate, display_url)?;
         let allows_older = request.restart.allow_downgrade || request.restart.is_rollback;
         let settings = self.settings.clone();
@@ -335,7 +335,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         candidate: PathBuf,
         display_url: String,
         request: &Upgrade,
-    ) -> Result<(), AgentCliCommandError> {
+    ) -> CommandResult<()> {
         let contents = fs::read(&candidate).map_err(|err| file_error("read", &candidate, &err))?;
         require_configured_engine(self.settings, &display_url, &contents)?;
         check_executable(&candidate, &display_url)?;
@@ -361,7 +361,7 @@ impl NodeBinariesUpgradeCommand<'_> {
     }
 
     /// Returns the canonical path of this executable.
-    fn executable_path(&self) -> Result<PathBuf, AgentCliCommandError> {
+    fn executable_path(&self) -> CommandResult<PathBuf> {
         let target = self
             .executable
             .ok_or_else(|| agent_update_error("failed to determine the path of this executable"))?;
@@ -369,17 +369,14 @@ impl NodeBinariesUpgradeCommand<'_> {
     }
 
     /// Returns the path of the daemon's executable. The kernel appends ` (deleted)` if the file has been replaced.
-    fn daemon_executable(&self) -> Result<PathBuf, AgentCliCommandError> {
+    fn daemon_executable(&self) -> CommandResult<PathBuf> {
         let pid = daemon_pid(self.settings)?;
         Ok(fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default())
     }
 
     /// Tests a new agent binary and installs it in place of the current binary, whose path it returns. The old binary is
     /// kept next to it. Returns `None` if the new binary is already installed and there is nothing to roll back.
-    async fn replace_agent(
-        &self,
-        download: &BinaryDownloadUrlAndDigest,
-    ) -> Result<Option<PathBuf>, AgentCliCommandError> {
+    async fn replace_agent(&self, download: &BinaryDownloadUrlAndDigest) -> CommandResult<Option<PathBuf>> {
         let target = self.executable_path()?;
         let backup = target.with_added_extension(PREVIOUS_EXTENSION);
         if has_digest(&target, download).await? {
@@ -402,7 +399,7 @@ impl NodeBinariesUpgradeCommand<'_> {
         &self,
         download: &BinaryDownloadUrlAndDigest,
         target: &Path,
-    ) -> Result<PathBuf, AgentCliCommandError> {
+    ) -> CommandResult<PathBuf> {
         let daemon_path = self.daemon_executable()?;
         let daemon_path = PathBuf::from(daemon_path.to_string_lossy().trim_end_matches(" (deleted)"));
         if daemon_path != target {
@@ -428,7 +425,7 @@ impl NodeBinariesUpgradeCommand<'_> {
     }
 
     /// Returns the text of agent.yaml with the servers' downloads of `request`, or `None` if it already has them.
-    fn config_with_downloads(&self, request: &Upgrade) -> Result<Option<String>, AgentCliCommandError> {
+    fn config_with_downloads(&self, request: &Upgrade) -> CommandResult<Option<String>> {
         let path = self.config;
         let mut text = fs::read_to_string(path).map_err(|err| file_error("read", path, &err))?;
         let mut desired = self.settings.clone();
@@ -448,7 +445,7 @@ impl NodeBinariesUpgradeCommand<'_> {
 
     /// Makes the daemon reload its settings and exec the installed binary. Restores the old binary if the new agent
     /// does not come up.
-    async fn reload_or_roll_back(&self, replaced: Option<&Path>) -> Result<(), AgentCliCommandError> {
+    async fn reload_or_roll_back(&self, replaced: Option<&Path>) -> CommandResult<()> {
         print_diagnostic("reloading the agent to apply the upgrade");
         let Err(fault) = call_daemon::<()>(self.settings, ControlRequest::Reload).await else {
             return Ok(());
@@ -468,7 +465,7 @@ impl NodeBinariesUpgradeCommand<'_> {
 }
 
 /// Returns the pid of the daemon.
-fn daemon_pid(settings: &AgentSettings) -> Result<u32, AgentCliCommandError> {
+fn daemon_pid(settings: &AgentSettings) -> CommandResult<u32> {
     let lock = StateFileKind::InstanceLock.path(settings);
     let pid = match SingleInstanceLock::acquire(&lock) {
         Err(SingleInstanceLockError::Held { pid, .. }) => pid,
@@ -479,20 +476,14 @@ fn daemon_pid(settings: &AgentSettings) -> Result<u32, AgentCliCommandError> {
 }
 
 /// Returns whether `path` is a binary with the SHA-256 of `download`.
-async fn has_digest(
-    path: &Path,
-    download: &BinaryDownloadUrlAndDigest,
-) -> Result<bool, AgentCliCommandError> {
+async fn has_digest(path: &Path, download: &BinaryDownloadUrlAndDigest) -> CommandResult<bool> {
     let path = path.to_owned();
     let sha256 = download.sha256;
     let task = spawn_blocking(move || BinaryInspector::default().inspect(&path, Some(sha256)).is_ok());
     task.await.map_err(|err| agent_update_error(&err.to_string()))
 }
 
-async fn download_to(
-    download: &BinaryDownloadUrlAndDigest,
-    target: &Path,
-) -> Result<(), AgentCliCommandError> {
+async fn download_to(download: &BinaryDownloadUrlAndDigest, target: &Path) -> CommandResult<()> {
     let Some(source) = file_path(&download.url) else {
         return Ok(fetch_http(download, target, DownloadLimits::default()).await?);
     };
@@ -518,7 +509,7 @@ async fn download_to(
 }
 
 /// Checks that the binary runs on this machine and is a `forest-agent`. Deletes it otherwise.
-async fn verify_agent_binary(path: &Path) -> Result<(), AgentCliCommandError> {
+async fn verify_agent_binary(path: &Path) -> CommandResult<()> {
     let Err(cause) = agent_binary::check(path).await else { return Ok(()) };
 
     let _ = fs::remove_file(path);

@@ -13,7 +13,7 @@ use forest_jetstream::verify::{VerificationOptions, verify_streams};
 use tokio_util::sync::CancellationToken;
 
 use super::output::{print_diagnostic, print_output, render_table};
-use super::{AgentCliCommandError, CommandResult, cancel_when_input_ends, connect, try_block_on};
+use super::{CommandResult, cancel_when_input_ends, connect, try_block_on};
 use crate::agent_client::{AgentClusterObserver, fetch_identity, local_address};
 use crate::cli::{CommonArgs, VerifyArgs};
 use crate::config::AgentSettings;
@@ -25,7 +25,7 @@ pub(super) fn perform(
     settings: &AgentSettings,
     request: &VerifyStreams,
     is_scheduled: bool,
-) -> Result<VerificationReport, AgentCliCommandError> {
+) -> CommandResult<VerificationReport> {
     let cancel = CancellationToken::new();
     if is_scheduled {
         cancel_when_input_ends(cancel.clone())?;

@@ -10,7 +10,7 @@ use forest_core::output::{
 use forest_core::rpc::{DeliverWebhooks, DiscardWebhooks};
 
 use super::output::{print_output, render_table};
-use super::{AgentCliCommandError, CommandResult, connect, try_block_on};
+use super::{CommandResult, connect, try_block_on};
 use crate::cli::{CommonArgs, WebhooksSubcommand};
 use crate::config::AgentSettings;
 use crate::host::node_key;
@@ -43,14 +43,14 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) fn list(settings: &AgentSettings) -> Result<WebhookListOutput, AgentCliCommandError> {
+pub(super) fn list(settings: &AgentSettings) -> CommandResult<WebhookListOutput> {
     try_block_on(async { operator::list(&connect(settings, Reason::NatsUnreachable).await?).await })
 }
 
 pub(super) fn deliver(
     settings: &AgentSettings,
     request: &DeliverWebhooks,
-) -> Result<WebhookDeliveryOutput, AgentCliCommandError> {
+) -> CommandResult<WebhookDeliveryOutput> {
     let key = node_key::load(settings)?;
     try_block_on(async {
         let nats = connect(settings, Reason::NatsUnreachable).await?;
@@ -61,7 +61,7 @@ pub(super) fn deliver(
 pub(super) fn discard(
     settings: &AgentSettings,
     request: &DiscardWebhooks,
-) -> Result<WebhookDiscardOutput, AgentCliCommandError> {
+) -> CommandResult<WebhookDiscardOutput> {
     try_block_on(async {
         operator::discard(connect(settings, Reason::NatsUnreachable).await?, request).await
     })

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::acme::AcmeService;
 use crate::application_ports::{ApplicationPorts, balancer_check};
-use crate::commands::AgentCliCommandError;
+use crate::commands::{AgentCliCommandError, CommandResult};
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
 use crate::data::replica_restore::ReplicaCountRestorer;
@@ -115,7 +115,7 @@ impl Services {
     pub(super) fn start_proxies(
         &mut self,
         ports: &ApplicationPorts,
-    ) -> Result<Option<NimsforestClientTcpProxy>, AgentCliCommandError> {
+    ) -> CommandResult<Option<NimsforestClientTcpProxy>> {
         self.spawn("unclaimed-ports", ports.clone().close_unclaimed());
 
         let webhooks = WebhookService {

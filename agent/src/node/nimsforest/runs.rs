@@ -8,7 +8,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::time::doubling_delay;
 use forest_core::health::NimsforestStartResult;
-use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::error::NatsResult;
 
 use crate::node::nimsforest::startup::NimsforestStartupState;
 
@@ -30,7 +30,7 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, PartialEq)]
 pub enum NimsforestApplicationProbeResult {
     /// The result of a request to its management API.
-    Api(Result<(), NatsServerRequestError>),
+    Api(NatsResult<()>),
     /// The process keeps running, but its binary lacks the log line that ends the start of the tested version.
     UnrecognizedBinary,
 }
@@ -59,7 +59,7 @@ struct SupervisedNimsforestRun {
     started_at: Instant,
     startup: NimsforestStartupState,
     /// Latest result of probing NimsForest's management API, or `None` if it has not been probed yet.
-    health: Option<Result<(), NatsServerRequestError>>,
+    health: Option<NatsResult<()>>,
     ready_since: Option<Instant>,
     /// Whether the process counts as operational because it cannot report that it is.
     is_unrecognized: bool,
@@ -257,6 +257,8 @@ impl SupervisedNimsforestRun {
 
 #[cfg(test)]
 mod tests {
+    use forest_jetstream::error::NatsServerRequestError;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);

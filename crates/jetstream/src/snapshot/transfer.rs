@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::SnapshotError;
 use super::format::frames::{ChunkSink, ChunkSource, STREAM_IDENTIFIER};
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult};
 
 /// Maximum size of a chunk in bytes.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -94,7 +94,7 @@ pub struct SnapshotUpload {
     /// The subject on which the server receives the chunks.
     subject: String,
     queue: mpsc::Sender<Bytes>,
-    sender: AbortOnDropHandle<Result<Value, NatsServerRequestError>>,
+    sender: AbortOnDropHandle<NatsResult<Value>>,
 }
 
 impl SnapshotUpload {
@@ -160,7 +160,7 @@ async fn send_chunks(
     subject: String,
     mut queue: mpsc::Receiver<Bytes>,
     completion_timeout: Duration,
-) -> Result<Value, NatsServerRequestError> {
+) -> NatsResult<Value> {
     let chunk_bytes = chunk_limit(&nats);
     let mut idle_time = Duration::ZERO;
     while idle_time < FRAME_TIMEOUT {

@@ -22,7 +22,7 @@ use super::restore::stream::{StreamRestorer, read_restored};
 use super::transfer::SnapshotDownload;
 use super::{ProgressCallback, SnapshotError, SnapshotSource, StreamBackupRecord};
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
+use crate::error::NatsResult;
 
 /// Maximum size in bytes of a stream that is verified beside others. Its snapshot is in memory meanwhile.
 const MAX_SMALL_STREAM_BYTES: u64 = 1 << 20;
@@ -38,7 +38,7 @@ pub async fn verify_snapshots(
     records: &[StreamBackupRecord],
     source: &dyn SnapshotSource,
     progress: ProgressCallback<'_>,
-) -> Result<Vec<SnapshotVerification>, NatsServerRequestError> {
+) -> NatsResult<Vec<SnapshotVerification>> {
     let (small, mut alone): (Vec<_>, Vec<_>) = records.iter().partition(|record| {
         record.contents.bytes.max(source.prefetch_bytes(&record.name)) <= MAX_SMALL_STREAM_BYTES
     });
@@ -76,7 +76,7 @@ async fn verify_and_delete(
     record: &StreamBackupRecord,
     snapshot: &dyn SnapshotSource,
     progress: ProgressCallback<'_>,
-) -> Result<SnapshotVerification, NatsServerRequestError> {
+) -> NatsResult<SnapshotVerification> {
     let cancel = &CancellationToken::new();
     let restorer = StreamRestorer { nats, observer: None, source: snapshot, progress, cancel };
     let local = StreamBackupRecord { name: unqualified(&record.name).to_owned(), ..record.clone() };

@@ -17,7 +17,7 @@ use futures::StreamExt as _;
 
 use super::MAX_CONCURRENT_INFO_REQUESTS;
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
+use crate::error::NatsResult;
 use crate::snapshot::consumer_state::StoredConsumerState;
 use crate::snapshot::message::SnapshotMessage;
 use crate::snapshot::record::ConsumerBackupRecord;
@@ -34,10 +34,7 @@ pub(super) struct LastingConsumers {
 }
 
 /// Returns the consumers that are meant to outlive their clients.
-pub(super) async fn list_lasting_consumers(
-    nats: &NatsClient,
-    stream: &str,
-) -> Result<LastingConsumers, NatsServerRequestError> {
+pub(super) async fn list_lasting_consumers(nats: &NatsClient, stream: &str) -> NatsResult<LastingConsumers> {
     let names = list_names(nats, stream).await?;
     let requests = futures::stream::iter(&names).map(|name| read_if_lasting(nats, stream, name));
     let results: Vec<_> = requests.buffered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
@@ -59,18 +56,14 @@ pub(super) async fn list_lasting_consumers(
     Ok(LastingConsumers { consumers, unavailable })
 }
 
-async fn list_names(nats: &NatsClient, stream: &str) -> Result<Vec<String>, NatsServerRequestError> {
+async fn list_names(nats: &NatsClient, stream: &str) -> NatsResult<Vec<String>> {
     let mut names: Vec<String> = nats.fetch_all_pages(&format!("CONSUMER.NAMES.{stream}")).await?;
     names.sort();
     names.dedup();
     Ok(names)
 }
 
-async fn read_if_lasting(
-    nats: &NatsClient,
-    stream: &str,
-    name: &str,
-) -> Result<Option<ConsumerInfo>, NatsServerRequestError> {
+async fn read_if_lasting(nats: &NatsClient, stream: &str, name: &str) -> NatsResult<Option<ConsumerInfo>> {
     let subject = format!("CONSUMER.INFO.{stream}.{name}");
     let info = nats.consumer_info(stream, name).await?;
     if ConsumerSettings::from_info(&info, Some(stream)).is_transient() {

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use twox_hash::XxHash3_64;
 
 use crate::client::NatsClient;
-use crate::error::{NatsApiError, NatsRequestErrorCause, NatsServerRequestError};
+use crate::error::{NatsApiError, NatsRequestErrorCause, NatsResult};
 
 /// Timeout for one page of subjects. The server sorts all subjects for each.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -134,7 +134,7 @@ impl SubjectPager {
         &mut self,
         nats: &NatsClient,
         stream: &str,
-    ) -> Result<Option<Vec<(String, u64)>>, NatsServerRequestError> {
+    ) -> NatsResult<Option<Vec<(String, u64)>>> {
         if self.is_complete {
             return Ok(None);
         }

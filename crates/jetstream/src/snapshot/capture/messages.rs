@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{AVAILABILITY_TIMEOUT, POLL_INTERVAL};
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsServerRequestError};
+use crate::error::{NatsApiErrorKind, NatsResult};
 use crate::snapshot::message::SnapshotMessage;
 
 /// Limit for the messages that are requested at once, if each has the largest size that the server accepts.
@@ -67,7 +67,7 @@ impl<'a> MessageFetcher<'a> {
     pub(crate) async fn next_batch(
         &self,
         range: &mut RangeInclusive<u64>,
-    ) -> Result<Vec<FetchedMessage>, NatsServerRequestError> {
+    ) -> NatsResult<Vec<FetchedMessage>> {
         let end = *range.end();
         let batch_end = end.min(range.start() + self.batch_size as u64 - 1);
         // The last request jumps over a gap of any length.
@@ -80,15 +80,12 @@ impl<'a> MessageFetcher<'a> {
     }
 
     /// Returns the message with `seq`, if the stream has it.
-    pub(super) async fn at(&self, seq: u64) -> Result<Option<FetchedMessage>, NatsServerRequestError> {
+    pub(super) async fn at(&self, seq: u64) -> NatsResult<Option<FetchedMessage>> {
         self.fetch(json!({"seq": seq})).await
     }
 
     /// Returns whether `message` is known to be stored with the subject that its response names.
-    pub(super) async fn has_exact_subject(
-        &self,
-        message: &FetchedMessage,
-    ) -> Result<bool, NatsServerRequestError> {
+    pub(super) async fn has_exact_subject(&self, message: &FetchedMessage) -> NatsResult<bool> {
         if !message.subject.contains(char::REPLACEMENT_CHARACTER) {
             return Ok(true);
         }
@@ -98,15 +95,12 @@ impl<'a> MessageFetcher<'a> {
     }
 
     /// Returns the newest message of each of `subjects` that has one.
-    pub(super) async fn newest_of(
-        &self,
-        subjects: &[String],
-    ) -> Result<Vec<FetchedMessage>, NatsServerRequestError> {
+    pub(super) async fn newest_of(&self, subjects: &[String]) -> NatsResult<Vec<FetchedMessage>> {
         let requests = subjects.iter().map(|subject| self.fetch(json!({"last_by_subj": subject})));
         Ok(try_join_all(requests).await?.into_iter().flatten().collect())
     }
 
-    async fn fetch(&self, request: Value) -> Result<Option<FetchedMessage>, NatsServerRequestError> {
+    async fn fetch(&self, request: Value) -> NatsResult<Option<FetchedMessage>> {
         let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
         loop {
             match self.nats.jetstream_request(&self.subject, &request).await {

@@ -38,7 +38,7 @@ use super::restore_marker::is_being_restored;
 use super::{ProgressCallback, SnapshotError, SnapshotSink, StreamBackupRecord};
 use crate::api::BOOTSTRAP_STREAM;
 use crate::client::NatsClient;
-use crate::error::NatsServerRequestError;
+use crate::error::NatsResult;
 use crate::snapshot::origin_order::order_origins_first;
 
 /// Maximum wait for a stream and its consumers to respond, which allows for a leader election.
@@ -212,11 +212,7 @@ struct LiveStream {
 
 impl LiveStream {
     /// Returns `None` if the stream does not exist.
-    async fn read(
-        nats: &NatsClient,
-        name: &str,
-        with_consumers: bool,
-    ) -> Result<Option<Self>, NatsServerRequestError> {
+    async fn read(nats: &NatsClient, name: &str, with_consumers: bool) -> NatsResult<Option<Self>> {
         let subject = format!("STREAM.INFO.{name}");
         let Some(info) = nats.stream_info_if_exists(name).await? else { return Ok(None) };
         let version = info.config.metadata.get("_nats.ver").and_then(|version| version.parse().ok());
@@ -237,10 +233,7 @@ impl LiveStream {
     }
 
     /// Reads the stream until it and its consumers respond, or the time is up.
-    async fn read_when_available(
-        nats: &NatsClient,
-        name: &str,
-    ) -> Result<Option<Self>, NatsServerRequestError> {
+    async fn read_when_available(nats: &NatsClient, name: &str) -> NatsResult<Option<Self>> {
         let poller = Poller::new(AVAILABILITY_TIMEOUT, POLL_INTERVAL);
         loop {
             let live = poller.until(|| Self::read(nats, name, true)).await?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
-use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordFile, SharedClusterRecord};
+use forest_core::cluster_record::{ClusterJoinSlot, ClusterRecordFile, LeavingNode, SharedClusterRecord};
 use forest_core::keys::NodeKey;
 use forest_core::nats::account::DEFAULT_ACCOUNT;
 use forest_core::registry::{PeerSet, Registry};
@@ -143,6 +143,11 @@ impl ObservedShare {
     #[must_use]
     pub fn cluster_record(&self) -> Option<&SharedClusterRecord> {
         self.trusted.as_ref()?.record.record()
+    }
+
+    /// Returns the departure of `node`, if the cluster record says that it is leaving.
+    pub(crate) fn departure_of(&self, node: &str) -> Option<&LeavingNode> {
+        self.cluster_record()?.leaving.as_ref().filter(|leaving| leaving.node == node)
     }
 
     /// Returns the node's key while the node is a member.

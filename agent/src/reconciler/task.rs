@@ -513,8 +513,7 @@ impl Reconciler {
         let is_healthy = is_nimsforest_healthy && probe.is_engine_healthy();
 
         // A leaving engine exits before its supervisor is asked to stop it, and must not be restarted in that window.
-        let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
-        let is_staying = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
+        let is_staying = share.departure_of(self.settings.node.as_str()).is_none();
         self.children.engine.report_health(is_healthy && is_staying);
 
         let client_address = self.observed.nimsforest.client_address(&self.settings, &self.observed.engine);

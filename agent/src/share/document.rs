@@ -286,11 +286,10 @@ impl DocumentComparison {
     /// Returns the members whose removal has finished. Until then, they may need their routes.
     pub(crate) fn departed_members(&self, settings: &AgentSettings, share: &ObservedShare) -> Vec<NodeId> {
         let (Some(accepted), Some(read)) = (&self.accepted, &share.registry) else { return Vec::new() };
-        let leaving = share.cluster_record().and_then(|record| record.leaving.as_ref());
         let document = accepted.content();
         document
             .admitted_nodes()
-            .filter(|node| leaving.is_none_or(|leaving| leaving.node != node.as_str()))
+            .filter(|node| share.departure_of(node.as_str()).is_none())
             .filter(|node| signed_tombstone(settings, &read.registry, node).is_some())
             .cloned()
             .collect()

@@ -69,10 +69,7 @@ impl ControlOperation {
 
     fn recorded_leave_stage(&self) -> Option<NodeLeaveStage> {
         let observed = self.daemon.observed.borrow();
-        let leaving = observed.share.cluster_record()?.leaving.as_ref()?;
-        if leaving.node != self.daemon.settings.node.as_str() {
-            return None;
-        }
+        let leaving = observed.share.departure_of(self.daemon.settings.node.as_str())?;
         Some(leaving.stage)
     }
 

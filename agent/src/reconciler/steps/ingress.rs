@@ -137,8 +137,7 @@ impl IngressServerReconcileStep {
             return Ok(DesiredIngressServer::Stopped("the node was removed from the forest"));
         }
         // The server needs its routes to end the MQTT sessions, and loses them once the node is removed.
-        if let Some(leaving) = observed.share.cluster_record().and_then(|record| record.leaving.as_ref())
-            && leaving.node == self.settings.node.as_str()
+        if let Some(leaving) = observed.share.departure_of(self.settings.node.as_str())
             && leaving.stage >= NodeLeaveStage::Stopping
         {
             return Ok(DesiredIngressServer::Stopped("the node is leaving the forest"));

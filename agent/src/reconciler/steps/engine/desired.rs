@@ -183,9 +183,8 @@ pub(super) fn desired_engine(
 
 /// Returns when this node began leaving, if it has been evacuated and its engine should stop.
 fn leaving_since(settings: &AgentSettings, share: &ObservedShare) -> Option<String> {
-    let leaving = share.cluster_record()?.leaving.as_ref()?;
-    let should_stop = leaving.node == settings.node.as_str() && leaving.stage >= NodeLeaveStage::Stopping;
-    if should_stop { Some(leaving.since.clone()) } else { None }
+    let leaving = share.departure_of(settings.node.as_str())?;
+    if leaving.stage >= NodeLeaveStage::Stopping { Some(leaving.since.clone()) } else { None }
 }
 
 /// Returns the launch spec of a cluster member.

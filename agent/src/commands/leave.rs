@@ -33,7 +33,7 @@ pub(super) fn run(
     safety: DataSafetyArgs,
 ) -> CommandResult {
     if safety.dry_run && already_left(settings).is_none() {
-        let (_, guard) = plan(settings, request_in_progress(settings).as_ref())?;
+        let (_, guard) = plan(settings, LeaveRequestFile::new(settings).in_progress().as_ref())?;
         return Ok(guard.print_dry_run(common.json));
     }
     let request = leave(settings, Leave { force, accept_data_loss: safety.accept_data_loss })?;
@@ -52,10 +52,6 @@ pub(super) fn perform(settings: &AgentSettings, options: Leave) -> CommandResult
         return Err(AgentCliCommandError::new(reason, request.message));
     }
     Ok(to_output(settings, &request, None))
-}
-
-fn request_in_progress(settings: &AgentSettings) -> Option<NodeLeaveRequest> {
-    LeaveRequestFile::new(settings).read().filter(|request| request.state == NodeLeaveStatus::Requested)
 }
 
 fn plan(
@@ -81,7 +77,7 @@ fn leave(
         return Ok(request);
     }
 
-    let in_progress = request_in_progress(settings);
+    let in_progress = LeaveRequestFile::new(settings).in_progress();
     let (operation, guard) = plan(settings, in_progress.as_ref())?;
     if !(force && accept_data_loss) {
         guard.require_movable()?;

@@ -94,9 +94,9 @@ impl ControlOperation {
     /// they would restore its tombstone in the registry.
     async fn wait_until_left(&mut self, dir: &OpenedShare, deadline: Instant) -> Result<(), Fault> {
         loop {
-            let request = self.run_blocking(|settings| Ok(LeaveRequestFile::new(settings).read())).await?;
-            let is_leaving = request.is_some_and(|request| request.state == NodeLeaveStatus::Requested);
-            let (message, remedy) = if is_leaving || self.report().engine.pid.is_some() {
+            let leave =
+                self.run_blocking(|settings| Ok(LeaveRequestFile::new(settings).in_progress())).await?;
+            let (message, remedy) = if leave.is_some() || self.report().engine.pid.is_some() {
                 ("this node is still leaving the forest", "retry when its engine has stopped")
             } else if self.is_removal_in_progress(dir).await? {
                 ("the other nodes are still removing this node", "retry when they have finished")
@@ -124,9 +124,7 @@ impl ControlOperation {
 /// Ends a leave in progress, which a compromised member may have started.
 fn cancel_leave(settings: &AgentSettings) -> Result<(), Fault> {
     let file = LeaveRequestFile::new(settings);
-    let Some(request) = file.read().filter(|request| request.state == NodeLeaveStatus::Requested) else {
-        return Ok(());
-    };
+    let Some(request) = file.in_progress() else { return Ok(()) };
     let message = "the leave was cancelled by `rejoin --keep-store`".to_owned();
     file.save(&NodeLeaveRequest {
         state: NodeLeaveStatus::Refused,

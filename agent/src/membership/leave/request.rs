@@ -66,13 +66,15 @@ pub type LeaveRequestFile = AgentStateFile<NodeLeaveRequest>;
 static UPDATE_LOCK: Mutex<()> = Mutex::new(());
 
 impl LeaveRequestFile {
+    /// Returns the request of a leave that has neither finished nor been refused.
+    pub fn in_progress(&self) -> Option<NodeLeaveRequest> {
+        self.read().filter(|request| request.state == NodeLeaveStatus::Requested)
+    }
+
     /// Durably records a new request, or joins the one in progress, and returns its id. `force` is never withdrawn.
     pub fn submit(&self, force: bool) -> Result<String, Fault> {
         let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut request = match self.read() {
-            Some(request) if request.state == NodeLeaveStatus::Requested => request,
-            _ => self.new_request(force),
-        };
+        let mut request = self.in_progress().unwrap_or_else(|| self.new_request(force));
         request.force |= force;
         self.write(&request)?;
         Ok(request.request)

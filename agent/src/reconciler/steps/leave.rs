@@ -96,7 +96,7 @@ impl NodeLeaveReconcileStep {
 
     /// Returns the pending work, and starts or clears the timer that defers a refusal for lack of quorum. Blocks.
     fn plan_and_track_quorum(&self, observed: &ObservedClusterMember) -> PendingNodeLeaveWork {
-        let request = self.request_file.read().filter(|request| request.state == NodeLeaveStatus::Requested);
+        let request = self.request_file.in_progress();
         if observed.share.removed_at.is_some() {
             return match request {
                 Some(request) if observed.engine.pid().is_none() && observed.engine.process.stopped => {

@@ -257,16 +257,17 @@ impl QuorumWitnessReconcileStep {
         witness_replicas::move_off_witness(gatherer, &replicas_to_move(observed), name, nodes).await
     }
 
-    /// Applies `change` to the cluster record. Returns whether the change was written.
+    /// Applies `change` to the cluster record. Returns `summary`, or says that nothing was written.
     async fn update_cluster_record(
         &self,
         share: &ObservedShare,
+        summary: &str,
         change: impl Fn(&ClusterRecordFile) -> Option<ClusterRecordFile> + Send + 'static,
-    ) -> Result<bool, Fault> {
+    ) -> Result<String, Fault> {
         let Some(dir) = &share.dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
         };
-        self.cluster_records.update(dir, change).await
+        Ok(describe_update(self.cluster_records.update(dir, change).await?, summary))
     }
 }
 
@@ -331,6 +332,7 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
         };
 
         let node = self.settings.node.clone();
+        let share = &observed.share;
         let Some(membership) = comparison.membership else { return Ok(self.request_stop(REMOVAL_CAUSE)) };
         match action {
             QuorumWitnessAction::Stop(cause) => Ok(self.request_stop(&cause)),
@@ -352,37 +354,26 @@ impl ReconcileStep for QuorumWitnessReconcileStep {
             }
             QuorumWitnessAction::MoveReplicas(name) => self.move_replicas_off_witness(&observed, &name).await,
             QuorumWitnessAction::AssignToSelf => {
-                let was_written = self
-                    .update_cluster_record(&observed.share, move |file| file.assign_witness(&node))
-                    .await?;
-                Ok(describe_update(was_written, "assigned the witness to this node"))
+                let summary = "assigned the witness to this node";
+                self.update_cluster_record(share, summary, move |file| file.assign_witness(&node)).await
             }
             QuorumWitnessAction::BootstrapWithWitness(bootstrap_peer) => {
-                let was_written = self
-                    .update_cluster_record(&observed.share, move |file| {
-                        file.fall_back_to_witness(&node, bootstrap_peer.as_deref())
-                    })
-                    .await?;
-                Ok(describe_update(
-                    was_written,
-                    "stopped waiting for a bootstrap peer; bootstrapping with a witness instead",
-                ))
+                let summary = "stopped waiting for a bootstrap peer; bootstrapping with a witness instead";
+                let fall_back = move |file: &ClusterRecordFile| {
+                    file.fall_back_to_witness(&node, bootstrap_peer.as_deref())
+                };
+                self.update_cluster_record(share, summary, fall_back).await
             }
             QuorumWitnessAction::Retire(name) => {
                 let summary = format!("marked witness {name} as retiring");
-                let was_written = self
-                    .update_cluster_record(&observed.share, move |file| file.retire_witness(&name))
-                    .await?;
-                Ok(describe_update(was_written, &summary))
+                self.update_cluster_record(share, &summary, move |file| file.retire_witness(&name)).await
             }
             QuorumWitnessAction::Unassign(name) => {
                 let summary = format!("removed the assignment of witness {name}");
-                let was_written = self
-                    .update_cluster_record(&observed.share, move |file| {
-                        file.unassign_witness(&name).or_else(|| file.clear_leaving_witness(&name))
-                    })
-                    .await?;
-                Ok(describe_update(was_written, &summary))
+                let unassign = move |file: &ClusterRecordFile| {
+                    file.unassign_witness(&name).or_else(|| file.clear_leaving_witness(&name))
+                };
+                self.update_cluster_record(share, &summary, unassign).await
             }
             QuorumWitnessAction::Run(assignment) => {
                 self.configure_and_run(&membership, &observed, &assignment).await

@@ -14,13 +14,13 @@ use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio::time::{timeout, timeout_at};
 
 use crate::agent_client::{self, ForestHealthSource, NodeHealth};
-use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::health::full_report;
-use crate::node::{NodeStatus, ObservedNodeState, PeerReachabilityResult, SystemAccountEndpoint};
+use crate::node::{PeerReachabilityResult, SystemAccountEndpoint};
 use crate::servers::engine::EngineProperties;
 
 /// Timeout for collecting the health reports of all nodes.
@@ -33,23 +33,17 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// One agent's side of collecting all nodes' health reports over NATS. It both sends and serves health requests.
 #[derive(Debug, Clone)]
 pub struct NatsHealthReportExchange {
-    settings: Arc<AgentSettings>,
-    observed: watch::Receiver<ObservedNodeState>,
-    status_updates: watch::Receiver<Arc<NodeStatus>>,
+    context: NodeContext,
     cached_client: Arc<Mutex<CachedNatsClient>>,
 }
 
 impl NatsHealthReportExchange {
-    pub fn new(
-        settings: Arc<AgentSettings>,
-        observed: watch::Receiver<ObservedNodeState>,
-        status_updates: watch::Receiver<Arc<NodeStatus>>,
-    ) -> Self {
-        Self { settings, observed, status_updates, cached_client: Arc::default() }
+    pub fn new(context: NodeContext) -> Self {
+        Self { context, cached_client: Arc::default() }
     }
 
     fn subject(&self) -> String {
-        format!("forest-agent.{}.health", self.settings.forest)
+        format!("forest-agent.{}.health", self.context.settings.forest)
     }
 
     /// Serves health requests forever, reconnecting after the server has been down.
@@ -71,13 +65,14 @@ impl NatsHealthReportExchange {
     }
 
     fn local_health(&self) -> NodeHealth {
-        let node_status = Arc::clone(&self.status_updates.borrow());
+        let node_status = Arc::clone(&self.context.status_updates.borrow());
         let skip_count = node_status.events.count().saturating_sub(MAX_RECENT_EVENTS);
         NodeHealth { report: full_report(&node_status), events: node_status.events.after(skip_count) }
     }
 
     async fn system_client(&self) -> NatsResult<NatsClient> {
-        let sys = self.observed.borrow().cluster_member().system_account_endpoint(&self.settings);
+        let sys =
+            self.context.observed.borrow().cluster_member().system_account_endpoint(&self.context.settings);
         let SystemAccountEndpoint { address, key, .. } = sys.ok_or_else(|| {
             NatsServerRequestError::new(
                 "failed to connect to the system account",
@@ -89,7 +84,7 @@ impl NatsHealthReportExchange {
 
     /// Returns the ids of the peers whose latest probe meets `condition`.
     fn peers_where(&self, condition: fn(&PeerReachabilityResult) -> bool) -> BTreeSet<String> {
-        let node_status = self.status_updates.borrow();
+        let node_status = self.context.status_updates.borrow();
         node_status.peers().filter(|peer| condition(peer)).map(|peer| peer.node.clone()).collect()
     }
 
@@ -111,9 +106,9 @@ impl NatsHealthReportExchange {
     }
 
     async fn collect_all(self) -> BTreeMap<NodeId, Option<NodeHealth>> {
-        let peers = self.observed.borrow().share.peers().peers.clone().into_iter();
+        let peers = self.context.observed.borrow().share.peers().peers.clone().into_iter();
         let local = self.local_health();
-        let has_system_user = EngineProperties::of(&self.settings).has_system_user;
+        let has_system_user = EngineProperties::of(&self.context.settings).has_system_user;
         let mut responses: BTreeMap<_, _> = peers.clone().map(|node| (node.id, None)).collect();
         responses.insert(local.report.node_id.clone(), Some(local));
 
@@ -123,7 +118,7 @@ impl NatsHealthReportExchange {
 
         // Over HTTP, an agent responds even if its server is down, and only its report says why.
         let silent = self.peers_where(PeerReachabilityResult::is_silent);
-        let document = self.observed.borrow().share.document.clone();
+        let document = self.context.observed.borrow().share.document.clone();
         let missing =
             peers.filter(|node| responses[&node.id].is_none() && !silent.contains(node.id.as_str()));
         let queries = join_all(missing.filter_map(|node| {

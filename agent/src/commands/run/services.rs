@@ -175,11 +175,7 @@ impl Services {
         &mut self,
         ports: &ApplicationPorts,
     ) -> Arc<NatsHealthReportExchange> {
-        let exchange = NatsHealthReportExchange::new(
-            Arc::clone(&self.context.settings),
-            self.context.observed.clone(),
-            self.context.status_updates.clone(),
-        );
+        let exchange = NatsHealthReportExchange::new(self.context.clone());
         self.spawn("health-exchange", exchange.clone().serve_requests());
         let exchange = Arc::new(exchange);
 
@@ -213,12 +209,7 @@ impl Services {
         };
         self.spawn_graceful("scheduler", scheduler.run());
 
-        let notifier = Notifier {
-            settings: Arc::clone(&self.context.settings),
-            observed: self.context.observed.clone(),
-            status_updates: self.context.status_updates.clone(),
-            status,
-        };
+        let notifier = Notifier { context: self.context.clone(), status };
         self.spawn("notifier", notifier.run());
     }
 
@@ -257,12 +248,7 @@ impl Services {
         );
         self.spawn(
             "peer-documents",
-            fetch_documents_from_peers(
-                Arc::clone(&self.context.settings),
-                self.context.observed.clone(),
-                self.context.status_updates.clone(),
-                Arc::clone(reconcile_requests),
-            ),
+            fetch_documents_from_peers(self.context.clone(), Arc::clone(reconcile_requests)),
         );
 
         let restorer = ReplicaCountRestorer {

@@ -27,11 +27,11 @@ use tokio::time::{MissedTickBehavior, interval};
 use self::ledger::{NotificationLedger, ProblemSightings};
 use self::round::NotifierRound;
 use crate::agent_client::{AgentEndpoint, fetch_health};
-use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::full_report;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
-use crate::node::{BackgroundStatus, NodeStatus, ObservedNodeState};
+use crate::node::{BackgroundStatus, ObservedNodeState};
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of messages in a round. Chat services allow about one message per second.
@@ -47,9 +47,7 @@ const FAILURE_TTL: Duration = Duration::from_mins(2);
 
 /// The task that sends notifications.
 pub struct Notifier {
-    pub settings: Arc<AgentSettings>,
-    pub observed: watch::Receiver<ObservedNodeState>,
-    pub status_updates: watch::Receiver<Arc<NodeStatus>>,
+    pub context: NodeContext,
     /// Receives the ledger for `/health`.
     pub status: watch::Sender<BackgroundStatus>,
 }
@@ -93,9 +91,9 @@ fn configured_urls(observed: &ObservedNodeState) -> Option<NotifyUrls> {
 impl Notifier {
     /// Follows the spec's `notify` section until the task is aborted.
     pub async fn run(mut self) {
-        let mut ledger = PersistedValue::load(AgentStateFile::new(&self.settings)).await;
-        while self.observed.wait_for(|observed| configured_urls(observed).is_some()).await.is_ok() {
-            let urls = configured_urls(&self.observed.borrow()).unwrap_or_default();
+        let mut ledger = PersistedValue::load(AgentStateFile::new(&self.context.settings)).await;
+        while self.context.observed.wait_for(|observed| configured_urls(observed).is_some()).await.is_ok() {
+            let urls = configured_urls(&self.context.observed.borrow()).unwrap_or_default();
             self.follow(&urls, &mut ledger).await;
             self.status.send_modify(|status| status.notifications = None);
         }
@@ -112,7 +110,7 @@ impl Notifier {
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
-            let is_watching = is_watching(&self.status_updates.borrow());
+            let is_watching = is_watching(&self.context.status_updates.borrow());
             let failure = messages.last_failure.as_ref().or(heartbeats.last_failure.as_ref());
             let report = if is_watching {
                 Some(NotificationReport {
@@ -126,7 +124,7 @@ impl Notifier {
             self.status.send_modify(|status| status.notifications = report);
 
             rounds.tick().await;
-            if configured_urls(&self.observed.borrow()).as_ref() != Some(urls) {
+            if configured_urls(&self.context.observed.borrow()).as_ref() != Some(urls) {
                 return;
             }
             let responses = if is_watching { self.observe(urls).await } else { None };
@@ -135,14 +133,14 @@ impl Notifier {
                 continue;
             };
 
-            let node_status = Arc::clone(&self.status_updates.borrow());
+            let node_status = Arc::clone(&self.context.status_updates.borrow());
             let responses = responses.iter().map(|(node, report)| (node.as_str(), report.as_ref()));
             let forest = NotifierRound::new(forest_state(&node_status, responses));
             responding_nodes = forest.state.reports().map(|report| report.node_id.to_string()).collect();
             sightings.record(forest.problems(), forest.state.is_command_running);
             ledger.value.merge(forest.state.reports().filter_map(|report| report.notifications.as_ref()));
 
-            let is_sender = forest.sender() == Some(self.settings.node.as_str());
+            let is_sender = forest.sender() == Some(self.context.settings.node.as_str());
             if is_sender {
                 ledger.value.open(sightings.lasting());
                 ledger.value.open_exits(&forest.exits());
@@ -152,10 +150,12 @@ impl Notifier {
                 && is_sender
             {
                 for _ in 0..MESSAGES_PER_ROUND {
-                    let delivery =
-                        webhook::send_next(url, &self.settings.forest, &mut ledger.value, |id, problem| {
-                            sightings.has_cleared(id) && forest.would_show(id, problem)
-                        });
+                    let delivery = webhook::send_next(
+                        url,
+                        &self.context.settings.forest,
+                        &mut ledger.value,
+                        |id, problem| sightings.has_cleared(id) && forest.would_show(id, problem),
+                    );
                     let Some(result) = delivery.await else { break };
                     if !messages.record(result) {
                         break;
@@ -184,15 +184,15 @@ impl Notifier {
     /// Asks all members for their health. Returns `None` if this node reaches neither most of them nor the webhook. It is
     /// then the one that is cut off, and must not report the others as down when it returns.
     async fn observe(&self, urls: &NotifyUrls) -> Option<BTreeMap<String, Option<HealthReport>>> {
-        let share = self.observed.borrow().share.clone();
+        let share = self.context.observed.borrow().share.clone();
         let document = share.document.as_ref()?.content();
         let peers = share.peers();
 
         let mut queries = Vec::new();
         let mut nodes = Vec::new();
         for node in document.admitted_nodes() {
-            if *node == self.settings.node {
-                nodes.push((node.to_string(), Some(full_report(&self.status_updates.borrow()))));
+            if *node == self.context.settings.node {
+                nodes.push((node.to_string(), Some(full_report(&self.context.status_updates.borrow()))));
             } else if let Some(peer) = peers.peers.iter().find(|peer| peer.id.as_str() == node.as_str()) {
                 let agent = AgentEndpoint::of_peer(peer, document)?;
                 queries.push(async move { (node.to_string(), fetch_health(agent).await.ok()) });

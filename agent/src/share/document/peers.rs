@@ -10,12 +10,13 @@ use forest_basics::reason::HealthStatus;
 use forest_core::health::HealthCheckName;
 use forest_core::signed_document::SignedForestDocument;
 use futures::StreamExt as _;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use crate::agent_client::AgentEndpoint;
 use crate::config::AgentSettings;
+use crate::context::NodeContext;
 use crate::host::blocking::run_blocking;
-use crate::node::{NodeStatus, ObservedNodeState, ObservedShare};
+use crate::node::{NodeStatus, ObservedShare};
 use crate::share::{BuiltInShare, deliver_document};
 
 /// Pause between two requests while a check suggests that the node has missed a change.
@@ -26,12 +27,8 @@ const MAX_CONCURRENT_REQUESTS: usize = 8;
 
 /// Stores each newer document that a peer has, and requests a reconcile pass for it. Never returns.
 #[expect(clippy::disallowed_methods, reason = "the delay limits the rate of requests")]
-pub async fn fetch_documents_from_peers(
-    settings: Arc<AgentSettings>,
-    observed: watch::Receiver<ObservedNodeState>,
-    mut status_updates: watch::Receiver<Arc<NodeStatus>>,
-    reconcile_requests: Arc<Notify>,
-) {
+pub async fn fetch_documents_from_peers(context: NodeContext, reconcile_requests: Arc<Notify>) {
+    let NodeContext { settings, observed, mut status_updates } = context;
     // The requests use the protocol of the built-in share on every kind of share, because that authenticates both nodes.
     let client = BuiltInShare::new(Arc::clone(&settings));
     // Nodes begin at different peers, so that they do not all ask the same one.

@@ -4,22 +4,17 @@ use std::process::ExitCode;
 
 use forest_core::rpc::Promote;
 
-use super::output::{print, print_json};
+use super::output::print_output;
 use super::{CommandResult, forward};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, request: Promote) -> CommandResult {
     let output = forward(settings, request)?;
-    if common.json {
-        print_json(&output);
-        return Ok(ExitCode::SUCCESS);
-    }
-
     let node = &settings.node;
-    match output.seconds {
-        Some(elapsed) => print(&format!("NimsForest is now running on {node} (took {elapsed:.1} s)")),
-        None => print(&format!("NimsForest is already running on {node}")),
-    }
+    print_output(common, &output, || match output.seconds {
+        Some(elapsed) => format!("NimsForest is now running on {node} (took {elapsed:.1} s)"),
+        None => format!("NimsForest is already running on {node}"),
+    });
     Ok(ExitCode::SUCCESS)
 }

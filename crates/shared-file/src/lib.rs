@@ -106,8 +106,8 @@ mod timeouts;
 pub mod update;
 
 pub use backend::{
-    DirectoryStorage, FileReplacePrecondition, FileVersionTag, MAX_SHARED_FILE_BYTES, RegistryBackend,
-    RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
+    BackendResult, DirectoryStorage, FileReplacePrecondition, FileVersionTag, MAX_SHARED_FILE_BYTES,
+    RegistryBackend, RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest,
 };
 pub use clock::{Clock, SystemClock};
 pub use content::{CorruptFileError, SharedFile, SharedFilePaths};

@@ -36,8 +36,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use forest_shared_file::{
-    DirectoryStorage, FileReplacePrecondition, FileVersionTag, RegistryBackend, RegistryBackendError,
-    RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest, concurrent,
+    BackendResult, DirectoryStorage, FileReplacePrecondition, FileVersionTag, RegistryBackend,
+    RegistryBackendError, RegistryBackendErrorKind, RegistryBackendOp, ReplaceFileRequest, concurrent,
 };
 use jiff::Timestamp;
 use url::Url;
@@ -99,7 +99,7 @@ impl WebDavBackend {
     }
 
     /// Creates a WebDAV directory at `url`.
-    pub(crate) fn mkcol(&self, url: &Url) -> Result<(), RegistryBackendError> {
+    pub(crate) fn mkcol(&self, url: &Url) -> BackendResult<()> {
         self.send_checked(RegistryBackendOp::Mkdir, "MKCOL", url, &[], &[]).map(drop)
     }
 
@@ -111,7 +111,7 @@ impl WebDavBackend {
         url: Url,
         headers: Vec<HttpHeader>,
         body: &[u8],
-    ) -> Result<HttpResponse, RegistryBackendError> {
+    ) -> BackendResult<HttpResponse> {
         let path = url.to_string();
         let request = HttpRequest { method, url, headers, body: body.to_vec() };
         let result = self.http.send(request);
@@ -135,7 +135,7 @@ impl WebDavBackend {
         url: &Url,
         headers: &[HttpHeader],
         body: &[u8],
-    ) -> Result<HttpResponse, RegistryBackendError> {
+    ) -> BackendResult<HttpResponse> {
         let path = url.to_string();
         let send_request = || self.send(op, method, url.clone(), headers.to_vec(), body);
         let mut response = send_request()?;
@@ -164,7 +164,7 @@ impl WebDavBackend {
     ///
     /// # Errors
     /// Fails if the file cannot be read, or if the server ignores the range.
-    pub fn read_range(&self, path: &str, offset: u64, length: u64) -> Result<Vec<u8>, RegistryBackendError> {
+    pub fn read_range(&self, path: &str, offset: u64, length: u64) -> BackendResult<Vec<u8>> {
         let op = RegistryBackendOp::Read;
         let url = self.location.url(path);
         let range = ("Range", format!("bytes={offset}-{}", offset + length - 1));
@@ -185,7 +185,7 @@ impl WebDavBackend {
         path: &str,
         condition: Option<HttpHeader>,
         bytes: &[u8],
-    ) -> Result<(), RegistryBackendError> {
+    ) -> BackendResult<()> {
         let mut headers = vec![("Content-Type", "application/json".to_owned())];
         headers.extend(condition);
         self.send_checked(op, "PUT", &self.location.url(path), &headers, bytes).map(drop)
@@ -199,7 +199,7 @@ impl WebDavBackend {
         from: &str,
         to: &str,
         overwrite: &'static str,
-    ) -> Result<(), RegistryBackendError> {
+    ) -> BackendResult<()> {
         let move_result = self.send_move(op, &self.location.url(from), &self.location.url(to), overwrite);
         match move_result {
             Err(err) if err.kind == RegistryBackendErrorKind::Denied && self.is_missing(from) => {
@@ -212,7 +212,7 @@ impl WebDavBackend {
     /// Moves a WebDAV directory to an unused name. If a server that passed the conformance check rejects the move, the
     /// outcome is ambiguous. It either raced with another client (nginx: 405) or has a stale directory cache (rclone:
     /// 403).
-    fn rename_dir(&self, op: RegistryBackendOp, from: &str, to: &str) -> Result<(), RegistryBackendError> {
+    fn rename_dir(&self, op: RegistryBackendOp, from: &str, to: &str) -> BackendResult<()> {
         let move_result = self.send_move(op, &self.location.dir_url(from), &self.location.dir_url(to), "F");
         move_result.map_err(|err| match err.kind {
             RegistryBackendErrorKind::Denied | RegistryBackendErrorKind::Other
@@ -226,7 +226,7 @@ impl WebDavBackend {
 
     /// Confirms that a file reported as missing is really absent, on a WebDAV server with a stale cache. It briefly
     /// creates a directory at `path`, which fails if a file is there.
-    fn confirm_absent(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn confirm_absent(&self, path: &str) -> BackendResult<()> {
         if !self.may_serve_stale_listings.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -253,7 +253,7 @@ impl WebDavBackend {
         from: &Url,
         to: &Url,
         overwrite: &'static str,
-    ) -> Result<(), RegistryBackendError> {
+    ) -> BackendResult<()> {
         let headers = vec![("Destination", to.to_string()), ("Overwrite", overwrite.to_owned())];
         self.send_checked(op, "MOVE", from, &headers, &[]).map(drop)
     }
@@ -269,7 +269,7 @@ impl WebDavBackend {
         url: &Url,
         depth: &str,
         parse: fn(&[u8], &Url) -> Result<T, WebDavListingError>,
-    ) -> Result<T, RegistryBackendError> {
+    ) -> BackendResult<T> {
         let headers =
             vec![("Depth", depth.to_owned()), ("Content-Type", "application/xml; charset=utf-8".to_owned())];
         let response =
@@ -285,12 +285,7 @@ impl WebDavBackend {
     }
 
     /// Sends a GET or HEAD request that bypasses caches.
-    fn fetch(
-        &self,
-        op: RegistryBackendOp,
-        method: &'static str,
-        path: &str,
-    ) -> Result<HttpResponse, RegistryBackendError> {
+    fn fetch(&self, op: RegistryBackendOp, method: &'static str, path: &str) -> BackendResult<HttpResponse> {
         let headers = [("Cache-Control", "no-cache".to_owned())];
         self.send_checked(op, method, &self.location.url(path), &headers, &[])
     }
@@ -314,7 +309,7 @@ impl WebDavBackend {
 
     /// Returns whether the WebDAV server honours `If-Match`. The first call tests this on the file at `path`, which is
     /// overwritten with `bytes` if the server ignores the header.
-    fn probe_if_match(&self, path: &str, bytes: &[u8]) -> Result<bool, RegistryBackendError> {
+    fn probe_if_match(&self, path: &str, bytes: &[u8]) -> BackendResult<bool> {
         if let Some(is_supported) = self.if_match_support.get() {
             return Ok(*is_supported);
         }
@@ -337,10 +332,7 @@ impl WebDavBackend {
     }
 
     /// Returns the HTTP precondition header under which `publish` may replace its target file on the WebDAV server.
-    fn publish_precondition(
-        &self,
-        publish: &ReplaceFileRequest<'_>,
-    ) -> Result<Option<HttpHeader>, RegistryBackendError> {
+    fn publish_precondition(&self, publish: &ReplaceFileRequest<'_>) -> BackendResult<Option<HttpHeader>> {
         let base = match publish.base {
             FileReplacePrecondition::Absent => return Ok(Some(("If-None-Match", "*".to_owned()))),
             FileReplacePrecondition::Any => return Ok(None),
@@ -375,11 +367,7 @@ impl WebDavBackend {
 
     /// Removes a WebDAV directory recursively if `should_remove` accepts its listing. The listing is checked before the
     /// directory is moved to a private name, and again afterwards.
-    fn remove_dir_if(
-        &self,
-        path: &str,
-        should_remove: impl Fn(&Vec<String>) -> bool,
-    ) -> Result<(), RegistryBackendError> {
+    fn remove_dir_if(&self, path: &str, should_remove: impl Fn(&Vec<String>) -> bool) -> BackendResult<()> {
         let list = |path: &str| {
             self.list(path).map_err(|err| RegistryBackendError { op: RegistryBackendOp::Rmdir, ..err })
         };
@@ -434,43 +422,43 @@ impl DirectoryStorage for WebDavBackend {
 
     /// Reads a file over WebDAV. A truncated body is an error here, and a body cut to an older file's length fails to
     /// parse. The read is retried in both cases.
-    fn read(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+    fn read(&self, path: &str) -> BackendResult<(Vec<u8>, FileVersionTag)> {
         let response = self.fetch(RegistryBackendOp::Read, "GET", path)?;
         let tag = HttpCacheValidators::from_response(&response).to_tag();
         Ok((response.body, tag))
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn write_new(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         self.put(RegistryBackendOp::WriteNew, path, Some(("If-None-Match", "*".to_owned())), bytes)
     }
 
-    fn mkdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn mkdir(&self, path: &str) -> BackendResult<()> {
         self.mkcol(&self.location.dir_url(path))
     }
 
-    fn move_new(&self, from: &str, to: &str) -> Result<(), RegistryBackendError> {
+    fn move_new(&self, from: &str, to: &str) -> BackendResult<()> {
         self.move_file(RegistryBackendOp::MoveNew, from, to, "F")
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn rmdir(&self, path: &str) -> BackendResult<()> {
         self.remove_dir_if(path, Vec::is_empty)
     }
 
-    fn remove(&self, path: &str) -> Result<(), RegistryBackendError> {
+    fn remove(&self, path: &str) -> BackendResult<()> {
         self.send_checked(RegistryBackendOp::Remove, "DELETE", &self.location.url(path), &[], &[]).map(drop)
     }
 
-    fn list(&self, path: &str) -> Result<Vec<String>, RegistryBackendError> {
+    fn list(&self, path: &str) -> BackendResult<Vec<String>> {
         self.propfind(RegistryBackendOp::List, &self.location.dir_url(path), "1", propfind::parse_names)
     }
 
-    fn modified(&self, path: &str) -> Result<Timestamp, RegistryBackendError> {
+    fn modified(&self, path: &str) -> BackendResult<Timestamp> {
         self.propfind(RegistryBackendOp::Modified, &self.location.url(path), "0", propfind::parse_modified)
     }
 }
 
 impl RegistryBackend for WebDavBackend {
-    fn verify_exclusion(&self) -> Result<(), RegistryBackendError> {
+    fn verify_exclusion(&self) -> BackendResult<()> {
         conformance::check_once(self)
     }
 
@@ -479,7 +467,7 @@ impl RegistryBackend for WebDavBackend {
         self.server_name.get().is_some() && !self.may_limit_connections.load(Ordering::Relaxed)
     }
 
-    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, FileVersionTag), RegistryBackendError> {
+    fn read_latest(&self, path: &str) -> BackendResult<(Vec<u8>, FileVersionTag)> {
         let copy = format!("{LEASE_DIR}/{:016x}.copy", rand::random::<u64>());
         let headers = [("Destination", self.location.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
         let send_copy =
@@ -505,7 +493,7 @@ impl RegistryBackend for WebDavBackend {
         Ok((bytes, tag))
     }
 
-    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), RegistryBackendError> {
+    fn move_dir(&self, from: &str, to: &str, name: &str) -> BackendResult<()> {
         self.rename_dir(RegistryBackendOp::MoveNew, from, to)?;
         let entries = self.list(to)?;
         if entries.iter().any(|entry| entry == name) {
@@ -518,7 +506,7 @@ impl RegistryBackend for WebDavBackend {
         Err(self.error(RegistryBackendOp::MoveNew, to, RegistryBackendErrorKind::Exists, problem))
     }
 
-    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), RegistryBackendError>> {
+    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<BackendResult<()>> {
         Some(match self.remove_dir_if(dir, |names| names.iter().any(|entry| entry == name)) {
             // The directory belongs to another client.
             Err(err) if err.kind == RegistryBackendErrorKind::NotEmpty => Ok(()),
@@ -528,7 +516,7 @@ impl RegistryBackend for WebDavBackend {
 
     /// Writes a registry update to a staging file, which proves that the share has space. Publishing sends the bytes
     /// again with PUT.
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), RegistryBackendError> {
+    fn stage(&self, path: &str, bytes: &[u8]) -> BackendResult<()> {
         if self.probe_if_match(path, bytes)? {
             return self.put(RegistryBackendOp::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
         }
@@ -538,7 +526,7 @@ impl RegistryBackend for WebDavBackend {
         self.put(RegistryBackendOp::Stage, path, None, bytes)
     }
 
-    fn publish(&self, publish: &ReplaceFileRequest<'_>) -> Result<(), RegistryBackendError> {
+    fn publish(&self, publish: &ReplaceFileRequest<'_>) -> BackendResult<()> {
         if *publish.base == FileReplacePrecondition::Any {
             return self.move_file(RegistryBackendOp::Publish, publish.staged, publish.target, "T");
         }

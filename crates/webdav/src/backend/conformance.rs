@@ -6,8 +6,8 @@
 use std::sync::atomic::Ordering;
 
 use forest_shared_file::{
-    DirectoryStorage as _, RegistryBackend as _, RegistryBackendError, RegistryBackendErrorKind,
-    RegistryBackendOp,
+    BackendResult, DirectoryStorage as _, RegistryBackend as _, RegistryBackendError,
+    RegistryBackendErrorKind, RegistryBackendOp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -64,7 +64,7 @@ pub(super) fn require_not_merged(
     dir: &str,
     name: &str,
     entries: &[String],
-) -> Result<(), RegistryBackendError> {
+) -> BackendResult<()> {
     let is_other_owner = |entry: &String| entry != name && entry.len() == name.len() && !entry.contains('.');
     if !entries.iter().any(is_other_owner) {
         return Ok(());
@@ -79,7 +79,7 @@ pub(super) fn require_not_merged(
 }
 
 /// Checks that the WebDAV server can safely hold the registry, unless the check has already passed.
-pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), RegistryBackendError> {
+pub(super) fn check_once(backend: &WebDavBackend) -> BackendResult<()> {
     if backend.passed_conformance.load(Ordering::Relaxed) {
         return Ok(());
     }
@@ -117,11 +117,7 @@ fn classify_failure(backend: &WebDavBackend, err: RegistryBackendError) -> Regis
 }
 
 /// Checks that a directory on the WebDAV server can be moved to an unused name but not onto an existing one.
-fn check_exclusive_move(
-    backend: &WebDavBackend,
-    first: &str,
-    second: &str,
-) -> Result<(), RegistryBackendError> {
+fn check_exclusive_move(backend: &WebDavBackend, first: &str, second: &str) -> BackendResult<()> {
     create_dir_with_file(backend, first, "one")?;
     backend.move_dir(first, second, "one")?;
     create_dir_with_file(backend, first, "two")?;
@@ -135,13 +131,13 @@ fn check_exclusive_move(
     Err(nonconformance_error(backend, MERGED_MOVE_MESSAGE))
 }
 
-fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> Result<(), RegistryBackendError> {
+fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> BackendResult<()> {
     backend.mkdir(dir)?;
     backend.write_new(&format!("{dir}/{name}"), b"")
 }
 
 /// Checks that a read from the WebDAV server returns the contents that were last written to a file.
-fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), RegistryBackendError> {
+fn check_read_after_write(backend: &WebDavBackend, path: &str) -> BackendResult<()> {
     backend.probe_if_match(path, b"1")?;
     let expected: &[u8] = b"second write";
     backend.put(RegistryBackendOp::Stage, path, None, expected)?;

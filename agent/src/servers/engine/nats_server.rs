@@ -1,7 +1,5 @@
 //! The nats-server engine: its command line, the names of its config files, and config validation.
 
-mod version_query;
-
 use std::ffi::OsStr;
 use std::io;
 use std::path::Path;
@@ -14,6 +12,7 @@ use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
+use forest_basics::version_command::{VersionCommandError, read_version_line};
 use forest_core::registry::RegisteredNode;
 use forest_core::spec::server_config::{ConfiguredServer, describe_rejection};
 use forest_host::service_user::ServiceUser;
@@ -55,7 +54,17 @@ impl Engine for NatsServerEngine {
     }
 
     fn read_version(&self, binary: &Path) -> Result<Option<NatsVersion>, Fault> {
-        version_query::query_version(binary)
+        match read_version_line(binary) {
+            Ok(line) => Ok(NatsVersion::from_version_output(&line)),
+            // This failure is reported later, when the server is started.
+            Err(VersionCommandError::Spawn(_)) => Ok(None),
+            // The binary may run a moment later. An unknown version would then let it pass the downgrade guard.
+            Err(err @ (VersionCommandError::Busy | VersionCommandError::Timeout)) => {
+                let message = format!("cannot read the version of {}: {err}", binary.display());
+                Err(Fault::new(Reason::EngineNotExecutable, message)
+                    .with_remedy("wait for the agent to retry"))
+            }
+        }
     }
 
     fn application_launch_spec(

@@ -95,14 +95,13 @@ struct NimsforestFailoverController {
 /// Runs the failover controller, lease renewal and port discovery for the lifetime of the agent.
 pub async fn run_failover_controller(
     keeper: Arc<LeaderLeaseKeeper>,
-    observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<NimsforestFailoverStatus>,
     shutdown: ShutdownHandover,
     restarts: PlannedRestartCoordinator,
     events: mpsc::UnboundedSender<String>,
 ) {
-    let settings = Arc::clone(&restarts.context.settings);
+    let NodeContext { settings, observed, .. } = restarts.context.clone();
     let renewal = keeper.run_renewal(&settings, observed.clone());
     let port_discovery = run_port_discovery(&settings, observed.clone(), role_tx.clone());
     let announcement = run_leader_announcement(&settings, keeper.subscribe());

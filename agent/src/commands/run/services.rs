@@ -297,7 +297,6 @@ impl Services {
             "failover",
             controller::run_failover_controller(
                 keeper,
-                self.context.observed.clone(),
                 supervisor_tx.clone(),
                 status,
                 handover.clone(),

@@ -57,7 +57,8 @@ impl NextStep {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.to_reported())]
 pub struct CliError {
     pub reason: Reason,
     /// The failure and its cause, without advice. It never contains a secret.
@@ -68,16 +69,6 @@ pub struct CliError {
     /// The missing or damaged file of a `backup_corrupt` error. It ends with the path that the manifest has for it.
     pub damaged_file: Option<String>,
 }
-
-/// Prints the message and the next step as one sentence, for a warning, a table or a log. To build one error from
-/// another, use [`CliError::context`] instead, which keeps them apart.
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.to_reported())
-    }
-}
-
-impl std::error::Error for CliError {}
 
 impl From<InvalidMachineSpec> for CliError {
     fn from(error: InvalidMachineSpec) -> Self {

@@ -6,7 +6,8 @@ use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
 use crate::error::CliError;
 
 /// How the processes of a forest ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ForestShutdown {
     /// They were asked to stop, or the machine has rebooted.
     Stopped,
@@ -17,10 +18,7 @@ pub enum ForestShutdown {
 impl ForestShutdown {
     /// Returns the word for this state in a table.
     pub fn label(self) -> &'static str {
-        match self {
-            Self::Stopped => "stopped",
-            Self::Crashed => "crashed",
-        }
+        self.into()
     }
 
     /// Returns the problem of `forest`, which explains why no node responds.

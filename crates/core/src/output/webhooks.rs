@@ -37,28 +37,23 @@ impl StoredWebhookGroup {
 }
 
 /// The state of a stored request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, strum::Display,
+)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum StoredWebhookState {
     /// The active node delivers it as soon as it can.
+    #[strum(to_string = "waiting")]
     Waiting,
     /// NimsForest has refused it. It is kept for a day.
+    #[strum(to_string = "refused with status {status}")]
     Refused {
         /// The HTTP status of the first refusal.
         status: u16,
     },
     /// The active node could not read it, because that node joined the forest after it was stored.
+    #[strum(to_string = "readable only by older nodes")]
     Unreadable,
-}
-
-impl fmt::Display for StoredWebhookState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Waiting => f.write_str("waiting"),
-            Self::Refused { status } => write!(f, "refused with status {status}"),
-            Self::Unreadable => f.write_str("readable only by older nodes"),
-        }
-    }
 }
 
 /// The result of sending the refused webhooks to NimsForest again.

@@ -3,7 +3,7 @@
 mod permissions;
 
 use std::collections::BTreeMap;
-use std::fmt;
+
 use std::str::FromStr;
 
 use forest_basics::yaml::{ConfigField, ConfigProblem};
@@ -70,7 +70,8 @@ pub struct UserSpec {
 }
 
 /// A protocol over which a user may connect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 #[serde(rename_all = "lowercase")]
 pub enum UserProtocol {
     /// NATS over TLS.
@@ -81,12 +82,6 @@ pub enum UserProtocol {
     Mqtt,
     /// A leaf node connection, also over WebSocket.
     LeafNodes,
-}
-
-impl fmt::Display for UserProtocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }
 
 impl FromStr for UserProtocol {

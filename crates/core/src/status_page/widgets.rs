@@ -28,11 +28,7 @@ pub enum StatusTone {
 
 impl From<HealthStatus> for StatusTone {
     fn from(status: HealthStatus) -> Self {
-        match status {
-            HealthStatus::Pass => Self::Pass,
-            HealthStatus::Warn => Self::Warn,
-            HealthStatus::Fail => Self::Fail,
-        }
+        EventStatus::from(status).into()
     }
 }
 

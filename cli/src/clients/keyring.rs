@@ -3,7 +3,6 @@
 //! of a leaf node. All files have mode 0600.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use forest_basics::binary::Sha256;
@@ -105,11 +104,7 @@ impl ClientCredentialStore {
     /// Returns a [`CliError`] if the file is unreadable or does not contain a valid seed.
     pub(crate) fn read_public_key(&self, name: &NatsUserName) -> Result<Option<PublicNkey>, CliError> {
         let path = self.seed_path(name);
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(err) if err.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(err) => return Err(CliError::local_io("read", &path, &err)),
-        };
+        let Some(text) = atomic_file::read_if_exists(&path)? else { return Ok(None) };
         let key = KeyPair::from_seed(text.trim()).map_err(|_| {
             let message = format!("{} does not contain a valid nkey seed", path.display());
             let next = "delete it and run this command again";
@@ -134,10 +129,8 @@ impl ClientCredentialStore {
     pub(crate) fn preserve_seed(&self, name: &NatsUserName) -> Result<Option<PathBuf>, CliError> {
         let Some(key) = self.read_public_key(name)? else { return Ok(None) };
         // This is not another forest's directory, because the name of a forest contains no dot.
-        let dir = self.dir.with_extension("replaced");
-        let path = dir.join(format!("{name}.{key}.nk"));
-        atomic_file::create_private_dir(&dir)?;
-        atomic_file::replace(&path, &format!("{}\n", self.read_seed(name)?.expose()))?;
+        let path = self.dir.with_extension("replaced").join(format!("{name}.{key}.nk"));
+        atomic_file::replace_in_private_dir(&path, &format!("{}\n", self.read_seed(name)?.expose()))?;
         Ok(Some(path))
     }
 
@@ -202,8 +195,7 @@ impl ClientCredentialStore {
 
     /// Writes the CA certificates with which clients verify the forest's servers.
     pub(crate) fn write_ca(&self, ca_pem: &str) -> Result<(), CliError> {
-        atomic_file::create_private_dir(&self.dir)?;
-        atomic_file::replace(&self.ca_path(), ca_pem)
+        atomic_file::replace_in_private_dir(&self.ca_path(), ca_pem)
     }
 
     /// Writes a user's `nats` CLI context with the given servers, and returns its name. Returns `None` without writing
@@ -227,8 +219,7 @@ impl ClientCredentialStore {
         if path.exists() && !has_description(&path, &self.description(name)) {
             return Ok(None);
         }
-        atomic_file::create_private_dir(&self.contexts_dir)?;
-        atomic_file::replace(&path, &format!("{text:#}\n"))?;
+        atomic_file::replace_in_private_dir(&path, &format!("{text:#}\n"))?;
         Ok(Some(context))
     }
 

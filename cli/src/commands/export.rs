@@ -126,8 +126,7 @@ fn write_export(dir: &Path, forest: &str, spec: &str, files: &EngineFiles) -> Re
     let spec_path = dir.join(format!("{forest}.yaml"));
     let files = files.iter().map(|(path, text)| (dir.join(FILES_DIR).join(path), text));
     for (path, text) in files.chain([(spec_path.clone(), spec)]) {
-        atomic_file::create_private_dir(path.parent().unwrap_or(dir))?;
-        atomic_file::replace(&path, text)?;
+        atomic_file::replace_in_private_dir(&path, text)?;
     }
     Ok(format!("exported forest {forest} to {}", spec_path.display()))
 }

@@ -23,14 +23,7 @@ impl SpecSource {
 
     /// Returns whether the file has the dotted `key`.
     pub(crate) fn has_key(&self, key: &str) -> bool {
-        let mut node = &self.root;
-        for part in key.split('.') {
-            let Some((_, value)) = node.entries().iter().find(|(key, _)| key.name == part) else {
-                return false;
-            };
-            node = value;
-        }
-        true
+        self.root.find(key).is_some()
     }
 
     /// Returns the position of the dotted `key`, or of the closest section above it that the file has.

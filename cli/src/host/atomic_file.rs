@@ -13,12 +13,8 @@ use crate::error::CliError;
 
 /// Atomically replaces the file at `path` with `text` (mode 0600), and syncs it to disk.
 pub(crate) fn replace(path: &Path, text: &str) -> Result<(), CliError> {
-    replace_bytes(path, text.as_bytes())
-}
-
-/// Atomically replaces the file at `path` with `bytes` (mode 0600), and syncs it to disk.
-pub(crate) fn replace_bytes(path: &Path, bytes: &[u8]) -> Result<(), CliError> {
-    replace_with(path, |file| file.write_all(bytes)).map_err(|err| CliError::local_io("write", path, &err))
+    replace_with(path, |file| file.write_all(text.as_bytes()))
+        .map_err(|err| CliError::local_io("write", path, &err))
 }
 
 /// Atomically replaces the file at `path` with a new one (mode 0600) that `fill` has written, and syncs it to disk.
@@ -48,6 +44,14 @@ pub(crate) fn create_private_dir(path: &Path) -> Result<(), CliError> {
         .mode(0o700)
         .create(path)
         .map_err(|err| CliError::local_io("create the directory", path, &err))
+}
+
+/// Reads a text file. A missing file is not an error.
+pub(crate) fn read_if_exists(path: &Path) -> Result<Option<String>, CliError> {
+    match std::fs::read_to_string(path) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(|err| CliError::local_io("read", path, &err)),
+    }
 }
 
 /// Removes a file. A missing file is not an error.

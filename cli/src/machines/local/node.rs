@@ -24,19 +24,16 @@ use crate::transport::StagingArea as _;
 /// Returns the key in the node's state directory. A missing one is created, and is on disk before it is admitted.
 pub(super) fn ensure_key(dir: &LocalForestNodeDir) -> Result<NodePublicKey, CliError> {
     let path = dir.state().join(NODE_KEY_FILE);
-    let key = match fs::read_to_string(&path) {
-        Ok(text) => text.parse::<NodeKey>().map_err(|err| {
-            let message = format!("{} is {err}", path.display());
-            let next = "delete it, and run `morpheus node repair FOREST`";
-            CliError::new(Reason::LocalState, message).with_next(next)
-        })?,
-        Err(err) if err.kind() == std::io::ErrorKind::NotFound => {
-            let key = generate_node_key()?;
-            atomic_file::replace_in_private_dir(&path, key.to_secret().expose())?;
-            key
-        }
-        Err(err) => return Err(CliError::local_io("read", &path, &err)),
+    let Some(text) = atomic_file::read_if_exists(&path)? else {
+        let key = generate_node_key()?;
+        atomic_file::replace_in_private_dir(&path, key.to_secret().expose())?;
+        return Ok(key.public_key().clone());
     };
+    let key = text.parse::<NodeKey>().map_err(|err| {
+        let message = format!("{} is {err}", path.display());
+        let next = "delete it, and run `morpheus node repair FOREST`";
+        CliError::new(Reason::LocalState, message).with_next(next)
+    })?;
     Ok(key.public_key().clone())
 }
 

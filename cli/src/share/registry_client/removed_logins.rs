@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::{fs, io};
 
 use forest_basics::id::ForestId;
 use forest_core::signed_document::ForestDocument;
@@ -31,9 +30,6 @@ pub(super) fn remember(document: &ForestDocument, env: &EnvironmentVariables) ->
 /// Returns the remembered fingerprints of the forests called `forest`.
 pub(crate) fn read(forest: &ForestId, env: &EnvironmentVariables) -> Result<BTreeSet<String>, CliError> {
     let Some(path) = file_path(forest, env) else { return Ok(BTreeSet::new()) };
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(text.lines().map(str::to_owned).collect()),
-        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-        Err(err) => Err(CliError::local_io("read", &path, &err)),
-    }
+    let text = atomic_file::read_if_exists(&path)?.unwrap_or_default();
+    Ok(text.lines().map(str::to_owned).collect())
 }

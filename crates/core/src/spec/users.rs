@@ -3,7 +3,6 @@
 mod permissions;
 
 use std::collections::BTreeMap;
-
 use std::str::FromStr;
 
 use forest_basics::yaml::{ConfigField, ConfigProblem};

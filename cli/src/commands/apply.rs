@@ -189,10 +189,7 @@ impl ApplyOperation<'_> {
         {
             let message = "a restore is unfinished, and empty declared streams would take the place of its own; \
                 nothing was changed";
-            let next = format!(
-                "finish it with `morpheus node repair {0}`, or give it up with `morpheus node repair {0} --cancel`",
-                self.spec.name
-            );
+            let next = journal::finish_or_cancel_advice(&self.spec.name);
             return Err(CliError::new(Reason::OperationInterrupted, message).with_next(next));
         }
 

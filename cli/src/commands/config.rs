@@ -153,18 +153,21 @@ fn set(path: &Path, key: &str, value: Option<&str>, env: &EnvironmentVariables) 
 
     let old_text = config::read_config_file(path)?;
     CliConfig::parse(&old_text, path, env)?;
-    let Some(new_text) = edit::set(&old_text, key, input.expose()) else {
-        let message = format!(
-            "failed to set {key} in {}: the file's YAML layout cannot be edited automatically",
-            path.display()
-        );
-        return Err(CliError::new(Reason::ConfigInvalid, message).with_next("edit it by hand"));
-    };
+    let new_text = edit::set(&old_text, key, input.expose())
+        .ok_or_else(|| layout_error(path, key).with_next("edit it by hand"))?;
     CliConfig::parse(&new_text, path, env)?;
 
     atomic_file::replace(&absolute_path(path)?, &new_text)?;
     let output = ConfigSetOutput { path: path.display().to_string(), key };
     Ok(CliCommandResult::new(&output, format!("set {key} in {}", path.display())))
+}
+
+/// Returns the error for a file in which `key` cannot be set without changing something else.
+pub(super) fn layout_error(path: &Path, key: &str) -> CliError {
+    let path = path.display();
+    let message =
+        format!("failed to set {key} in {path}: the file's YAML layout cannot be edited automatically");
+    CliError::new(Reason::ConfigInvalid, message)
 }
 
 fn require_known_key(key: &str) -> Result<(), CliError> {

@@ -8,7 +8,7 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_basics::yaml::{edit, raw};
 
-use super::config::{ConfigPathOutput, absolute_path, prompt_for_value};
+use super::config::{ConfigPathOutput, absolute_path, layout_error, prompt_for_value};
 use crate::config::{self, CliConfig, load_api_token, load_machine_config, locate_config, operator_key};
 use crate::error::CliError;
 use crate::host::atomic_file;
@@ -176,13 +176,7 @@ fn is_key_set(text: &str, key: &str) -> bool {
 /// Returns the configuration text with the given keys set and everything else unchanged.
 fn with_values(text: &str, path: &Path, values: &[(&str, &str)]) -> Result<String, CliError> {
     values.iter().try_fold(text.to_owned(), |text, (key, value)| {
-        edit::set(&text, key, value).ok_or_else(|| {
-            let message = format!(
-                "failed to set {key} in {}: the file's YAML layout cannot be edited automatically",
-                path.display()
-            );
-            let next = "move the file away and run this command again";
-            CliError::new(Reason::ConfigInvalid, message).with_next(next)
-        })
+        let next = "move the file away and run this command again";
+        edit::set(&text, key, value).ok_or_else(|| layout_error(path, key).with_next(next))
     })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use forest_basics::reason::Reason;
-use forest_core::signed_document::{ForestDocument, MemberState};
+use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{
     ACME_CHALLENGE_PORT, ForestSpec, MAX_ACME_NODES, MachineProviderKind, NimsforestHttpPorts,
 };
@@ -12,6 +12,7 @@ use forest_core::streams::format_name_list;
 use url::Url;
 
 use crate::error::CliError;
+use crate::plan::declarations::remaining_nodes;
 use crate::plan::{Plan, Planner};
 
 const LETS_ENCRYPT_TERMS: &str = "https://letsencrypt.org/repository/";
@@ -32,8 +33,8 @@ impl Planner<'_> {
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
 
-        let nodes = count_staying_members(after);
-        let adds_orders = !before.spec.uses_acme() || nodes > count_staying_members(before);
+        let nodes = remaining_nodes(after);
+        let adds_orders = !before.spec.uses_acme() || nodes > remaining_nodes(before);
         if adds_orders && nodes > MAX_ACME_NODES {
             let message = format!(
                 "`certificate: auto` supports at most {MAX_ACME_NODES} nodes, because Let's Encrypt limits the \
@@ -113,10 +114,6 @@ impl Plan {
 fn automatic_ports(spec: &ForestSpec) -> BTreeSet<u16> {
     let entries = spec.ports.values().filter(|entry| entry.certificate.is_some());
     entries.filter_map(|entry| entry.tls_port).collect()
-}
-
-pub(super) fn count_staying_members(document: &ForestDocument) -> usize {
-    document.membership.members.iter().filter(|member| member.state != MemberState::Leaving).count()
 }
 
 /// Returns whether `directory` is that of Let's Encrypt's production or staging service.

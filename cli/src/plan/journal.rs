@@ -7,7 +7,7 @@
 //!
 //! The result of an operation and the next stage are signed together, so the two never disagree.
 
-use forest_basics::id::NodeId;
+use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::signed_document::{ForestDocument, MemberState, OperationOutcome, OperationRecord};
 use serde::Deserialize;
@@ -27,6 +27,13 @@ pub(crate) fn remaining(record: &OperationRecord) -> Result<Vec<Operation>, CliE
         let next = format!("run `morpheus node repair FOREST` with the version that {} used", record.user);
         CliError::new(Reason::ShareFormat, message).with_next(next)
     })
+}
+
+/// Returns the two ways to end an unfinished operation of `forest`.
+pub(crate) fn finish_or_cancel_advice(forest: &ForestId) -> String {
+    format!(
+        "finish it with `morpheus node repair {forest}`, or give it up with `morpheus node repair {forest} --cancel`"
+    )
 }
 
 /// Returns the operations that remain of the unfinished records for which `document` vouches.

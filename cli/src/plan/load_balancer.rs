@@ -8,7 +8,7 @@ use forest_core::spec::{ANY_NETWORK, MachineProviderKind};
 use crate::error::CliError;
 use crate::machines::NodeMachine;
 use crate::plan::Planner;
-use crate::plan::certificates::count_staying_members;
+use crate::plan::declarations::remaining_nodes;
 use crate::ui::format_node_list;
 
 impl Planner<'_> {
@@ -80,14 +80,14 @@ impl Planner<'_> {
     pub(super) fn note_cost_of_a_death(&mut self) {
         let before = &self.observed.document;
         let after = &self.plan.document;
-        let nodes = count_staying_members(after);
+        let nodes = remaining_nodes(after);
         let is_exposed = nodes > 1
             && !after.spec.hetzner.load_balancer
             && after.spec.provider != Some(MachineProviderKind::Local)
             && after.spec.ports.values().any(|entry| !entry.from.is_empty());
         let is_new = before.spec.ports != after.spec.ports
             || before.spec.hetzner.load_balancer
-            || count_staying_members(before) != nodes;
+            || remaining_nodes(before) != nodes;
         if !is_exposed || !is_new {
             return;
         }

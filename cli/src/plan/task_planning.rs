@@ -116,10 +116,7 @@ impl Planner<'_> {
             return Ok(());
         }
         let message = "an earlier restore that includes other streams is unfinished; nothing was changed";
-        let next = format!(
-            "finish it with `morpheus node repair {0}`, or give it up with `morpheus node repair {0} --cancel`",
-            document.forest
-        );
+        let next = journal::finish_or_cancel_advice(&document.forest);
         Err(CliError::new(Reason::RestoreRefused, message).with_next(next))
     }
 

@@ -22,6 +22,7 @@ use std::time::Instant;
 use colour::Colour;
 use forest_basics::reason::Reason;
 use forest_core::diagnosis::ForestReach;
+use forest_core::streams::format_count;
 use interrupt::CtrlCHandlerState;
 use progress::{ProgressDisplayMode, ProgressReporter, SharedSpinners};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
@@ -436,7 +437,7 @@ fn read_answer(prompt: &str) -> Option<String> {
 
 /// Formats a count with its noun, such as `1 node` or `2 nodes`.
 pub(crate) fn pluralize(count: usize, noun: &str) -> String {
-    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
+    format_count(count as u64, noun)
 }
 
 /// Formats a list of nodes, such as `the node a` or `3 nodes (a, b, c)`.

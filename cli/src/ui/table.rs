@@ -5,6 +5,7 @@
 
 use comfy_table::{ContentArrangement, presets};
 use forest_core::streams::max_list_len;
+pub(crate) use forest_core::streams::or_dash;
 
 use super::colour::Colour;
 use super::pluralize;
@@ -191,10 +192,6 @@ pub(crate) fn shorten<T: From<String>>(mut lines: impl Iterator<Item = T>) -> Ve
         shown.push(format!("and {rest} more, which -v shows").into());
     }
     shown
-}
-
-pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 #[cfg(test)]

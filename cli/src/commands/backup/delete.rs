@@ -14,6 +14,7 @@ use crate::machines::context::{CliCommandContext, ForestAccess};
 use crate::machines::dispatch::open_forest;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{BackupForestArg, require_backup};
+use crate::plan::journal::finish_or_cancel_advice;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::share::bucket;
 use crate::ui::{CommandResult, pluralize};
@@ -146,10 +147,7 @@ impl DeleteBackupsArgs {
         let needed = document.and_then(ForestDocument::unfinished_restore).map(|restore| &restore.backup);
         if let Some(id) = needed.filter(|id| self.ids.contains(id)) {
             let message = format!("an unfinished restore needs backup {id}; nothing was deleted");
-            let next = format!(
-                "finish it with `morpheus node repair {forest}`, or give it up with \
-                 `morpheus node repair {forest} --cancel`"
-            );
+            let next = finish_or_cancel_advice(forest);
             return Err(CliError::new(Reason::BackupRunning, message).with_next(next));
         }
         Ok(self.ids.clone())

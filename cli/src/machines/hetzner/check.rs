@@ -114,7 +114,7 @@ async fn check_ssh(checks: &mut SetupCheckCollector<'_>) {
     });
     checks.record("ssh", "key", key.as_ref().map(|key| key.name.clone()).map_err(Clone::clone));
 
-    if machine.key_path.is_some() && ssh::private_key_path(&machine).is_none() {
+    if machine.key_path.as_deref().is_some_and(|public| ssh::private_key_path(public).is_none()) {
         let detail = "the private key is not next to the public key, so ssh must find it elsewhere, such as \
                       in ssh-agent";
         checks.warn("ssh", "private key", detail.to_owned());

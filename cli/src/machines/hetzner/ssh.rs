@@ -3,7 +3,7 @@
 //!
 //! All requests and scripts of a command share one connection to each server.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ impl CloudSshClient {
         let known_hosts_option = format!("UserKnownHostsFile={}", quote_option_path(&known_hosts));
         let options = SSH_OPTIONS.into_iter().chain([known_hosts_option.as_str()]);
         let mut args: Vec<String> = options.flat_map(|option| ["-o", option]).map(str::to_owned).collect();
-        if let Some(key) = private_key_path(machine) {
+        if let Some(key) = machine.key_path.as_deref().and_then(private_key_path) {
             args.extend(["-i".to_owned(), key.display().to_string()]);
         }
         args.extend(["-l".to_owned(), LOGIN_USER.to_owned()]);
@@ -150,11 +150,10 @@ fn known_hosts_dir(
     Ok(env.state_dir()?.join("known_hosts").join(forest_labels.directory_name()))
 }
 
-/// Returns the path of the private key, if it is next to the configured public key.
-pub fn private_key_path(machine: &CloudMachineConfig) -> Option<PathBuf> {
-    let public = machine.key_path.as_ref()?;
+/// Returns the path of the private key, if it is next to the file of the `public` key.
+pub fn private_key_path(public: &Path) -> Option<PathBuf> {
     let private = public.with_extension("");
-    if private == *public || !private.exists() {
+    if private == public || !private.exists() {
         return None;
     }
     Some(private)

@@ -10,6 +10,7 @@ use forest_core::spec::AuthorizedKey;
 use tokio::process::Command;
 
 use super::create::plan::SshPublicKey;
+use super::ssh::private_key_path;
 use crate::config::CloudMachineConfig;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
@@ -58,10 +59,7 @@ pub(super) async fn find_private_key_problem(
     env: &EnvironmentVariables,
 ) -> Option<CliError> {
     let public = public_key_path(machine, env)?;
-    let private = public.with_extension("");
-    if private == public || !private.exists() {
-        return None;
-    }
+    let private = private_key_path(&public)?;
 
     let mut keygen = Command::new("ssh-keygen");
     let loaded =

@@ -103,24 +103,22 @@ impl ClusterRecordFile {
     /// Withdraws the slots that `nodes` were granted, but none that they acquired. Returns `None` if there is none.
     #[must_use]
     pub fn withdraw_granted_slots(&self, nodes: &[String]) -> Option<Self> {
-        let mut slots = self.record.as_ref()?.join_slots.clone();
-        let previous_len = slots.len();
-        slots.retain(|slot| !(slot.is_granted && nodes.contains(&slot.node)));
-        if slots.len() == previous_len {
-            return None;
-        }
-        Some(self.with_join_slots(slots))
+        self.remove_join_slots(|slot| slot.is_granted && nodes.contains(&slot.node))
     }
 
     /// Releases the join slot (permit to join the meta group) of `node`. Returns `None` if it has none.
     #[must_use]
     pub fn release_join_slot(&self, node: &NodeId) -> Option<Self> {
+        self.remove_join_slots(|slot| slot.node == node.as_str())
+    }
+
+    /// Returns the record without the selected slots, or `None` if it has no such slot.
+    fn remove_join_slots(&self, is_selected: impl Fn(&ClusterJoinSlot) -> bool) -> Option<Self> {
         let mut slots = self.record.as_ref()?.join_slots.clone();
-        let previous_len = slots.len();
-        slots.retain(|slot| slot.node != node.as_str());
-        if slots.len() == previous_len {
+        if !slots.iter().any(&is_selected) {
             return None;
         }
+        slots.retain(|slot| !is_selected(slot));
         Some(self.with_join_slots(slots))
     }
 

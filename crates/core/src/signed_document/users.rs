@@ -125,8 +125,8 @@ impl ForestDocument {
     #[must_use]
     pub fn is_ca_used_by_clients(&self) -> bool {
         let clients = self.clients();
-        let presents_it = |entry: &PortSpec| entry.tls_port.is_some() && entry.certificate.is_none();
-        let has_clients = !clients.users.is_empty() || self.spec.ports.values().any(presents_it);
+        let has_clients =
+            !clients.users.is_empty() || self.spec.ports.values().any(PortSpec::presents_client_certificate);
         has_clients && clients.certificate.is_none()
     }
 

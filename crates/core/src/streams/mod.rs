@@ -67,6 +67,7 @@ pub use problems::{
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker};
 pub use succession::{LeaderCandidate, LeaderRefusal, choose_leader};
 pub use suspicion::ReplicaSuspicion;
+pub use table::or_dash;
 
 /// Metadata key of a stream whose restore has not been verified yet. Its value identifies the attempt.
 pub const RESTORING_KEY: &str = "forest.restoring";

@@ -91,6 +91,7 @@ impl ReplicationState {
     }
 }
 
-fn or_dash(value: Option<impl ToString>) -> String {
+/// Formats a cell of a table, with a dash for a missing value.
+pub fn or_dash(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }

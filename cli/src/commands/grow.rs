@@ -215,7 +215,7 @@ impl GrowForestArgs {
 
         load.reasons.push(explanation);
         load.error = error.as_ref().map(CliError::to_reported);
-        Ok(CliCommandResult::new(&load, "").with_error(error).with_always_json(true))
+        Ok(CliCommandResult::new(&load, "").with_error(error).always_json())
     }
 }
 

@@ -198,7 +198,7 @@ pub fn find_schema(name: &str) -> Result<Schema, CliError> {
 
 pub(super) fn run(args: &SchemaArgs) -> CommandResult {
     if let Some(name) = &args.name {
-        return Ok(CliCommandResult::new(&find_schema(name)?, "").with_always_json(true));
+        return Ok(CliCommandResult::new(&find_schema(name)?, "").always_json());
     }
     let rows = all_schemas().map(|named| vec![named.name.to_owned(), named.title.to_owned()]);
     Ok(CliCommandResult::new(

@@ -88,9 +88,9 @@ impl CliCommandResult {
         Self { text: Text::verbatim(self.text.to_string()), is_verbatim: true, ..self }
     }
 
-    /// If `always_json` is set, the result is printed as JSON even if that was not requested.
-    pub fn with_always_json(self, always_json: bool) -> Self {
-        Self { always_json, ..self }
+    /// Makes the result print as JSON even if that was not requested.
+    pub fn always_json(self) -> Self {
+        Self { always_json: true, ..self }
     }
 }
 

@@ -42,7 +42,7 @@ const NODE_ACCESS_SETTINGS: StorageBoxAccessSettings =
 /// The subaccounts for one directory of a Storage Box.
 pub struct StorageBoxSubaccountManager {
     api: StorageBoxClient,
-    storage_box: StorageBox,
+    pub(super) storage_box: StorageBox,
     /// The subaccounts' home directory, relative to the root of the Storage Box.
     home_dir: String,
     /// Storage Box subaccounts that this command created or reused. A retried server creation reuses the node's
@@ -98,10 +98,6 @@ impl StorageBoxSubaccountManager {
     /// Returns the subaccount manager for the directory `home_dir` of a Storage Box.
     pub fn new(api: StorageBoxClient, storage_box: StorageBox, home_dir: String) -> Self {
         Self { api, storage_box, home_dir, created: RefCell::default() }
-    }
-
-    pub fn storage_box(&self) -> &StorageBox {
-        &self.storage_box
     }
 
     /// Returns placeholder access details for a node's Storage Box subaccount that does not exist yet, for dry runs.

@@ -121,10 +121,10 @@ impl HetznerProvider {
             ForestRecord::from_registry(registry, &record.id).map_or(0, |copy| copy.members.len());
         let accounts = self.accounts().await?;
         if let Some(accounts) = &accounts {
-            require_unlocked(accounts.storage_box())?;
+            require_unlocked(&accounts.storage_box)?;
             // Existing nodes start without the share, so their repair must not depend on it.
             if record.status != ForestLifecycleStatus::Active {
-                require_access(&accounts.storage_box().access_settings.disabled_names())?;
+                require_access(&accounts.storage_box.access_settings.disabled_names())?;
             }
         }
 

@@ -29,7 +29,7 @@ const MAX_EXEC_POLLS: u32 = 500;
 
 #[derive(Debug)]
 pub struct ProcessPidfdHandle {
-    pid: i32,
+    pub(super) pid: i32,
     fd: Pidfd,
 }
 
@@ -127,10 +127,6 @@ fn find_processes(predicate: impl Fn(i32) -> bool) -> Vec<ProcessPidfdHandle> {
 }
 
 impl ProcessPidfdHandle {
-    pub fn pid(&self) -> i32 {
-        self.pid
-    }
-
     /// Sends `signal` to the process. SIGHUP makes an agent read its configuration again.
     ///
     /// # Errors

@@ -76,8 +76,5 @@ async fn stop_process(process: &ProcessPidfdHandle, grace: Duration, node: &Node
 }
 
 fn still_running_error(process: &ProcessPidfdHandle, node: &NodeId, cause: &str) -> CliError {
-    CliError::new(
-        Reason::StillRunning,
-        format!("failed to stop process {} of {node}: {cause}", process.pid()),
-    )
+    CliError::new(Reason::StillRunning, format!("failed to stop process {} of {node}: {cause}", process.pid))
 }

@@ -4,7 +4,7 @@
 //! and it passes on a node that is about to stop or has no certificate.
 
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::extract::Path;
@@ -17,6 +17,7 @@ use forest_core::output::HttpProbeStatus;
 use forest_core::signed_document::BalancerCheck;
 use forest_core::spec::NimsforestHttpPorts;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -91,7 +92,7 @@ impl BalancerCheckState {
     }
 
     fn was_recently_connected(&self, node_status: &NodeStatus) -> bool {
-        let mut last_connected = self.last_connected.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_connected = self.last_connected.lock();
         if is_connected(node_status) {
             *last_connected = Some(Instant::now());
         }

@@ -12,9 +12,10 @@ pub mod inheritance;
 use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -75,7 +76,7 @@ impl ApplicationPorts {
     /// # Errors
     /// Fails if a new socket cannot listen on `address`.
     pub fn open(&self, kind: ApplicationPortKind, address: SocketAddr) -> io::Result<ApplicationPort> {
-        let inherited = self.idle_sockets().extract_if(.., |socket| listens_on(socket, address)).next();
+        let inherited = self.idle_sockets.lock().extract_if(.., |socket| listens_on(socket, address)).next();
         let socket = match inherited {
             Some(socket) => socket,
             // The socket must leave this runtime, or the main thread would still wake up for each connection.
@@ -86,14 +87,14 @@ impl ApplicationPorts {
 
     /// Returns whether [`Self::open`] would use an inherited socket for `address`.
     pub fn has_inherited(&self, address: SocketAddr) -> bool {
-        self.idle_sockets().iter().any(|socket| listens_on(socket, address))
+        self.idle_sockets.lock().iter().any(|socket| listens_on(socket, address))
     }
 
     /// Closes the inherited sockets that have not been opened after [`UNCLAIMED_SOCKET_TTL`].
     pub async fn close_unclaimed(self) {
         let mut stop = self.tls_stop.subscribe();
         if timeout(UNCLAIMED_SOCKET_TTL, stop.wait_for(Option::is_some)).await.is_err() {
-            self.idle_sockets().clear();
+            self.idle_sockets.lock().clear();
         }
     }
 
@@ -119,7 +120,7 @@ impl ApplicationPorts {
 
     /// Returns the sockets for the next agent.
     pub fn take_sockets(&self) -> Vec<TcpListener> {
-        std::mem::take(&mut self.idle_sockets())
+        std::mem::take(&mut self.idle_sockets.lock())
     }
 
     fn stop_request(&self, kind: ApplicationPortKind) -> &watch::Sender<Option<SocketDisposal>> {
@@ -127,10 +128,6 @@ impl ApplicationPorts {
             ApplicationPortKind::Tls => &self.tls_stop,
             ApplicationPortKind::Http => &self.http_stop,
         }
-    }
-
-    fn idle_sockets(&self) -> MutexGuard<'_, Vec<TcpListener>> {
-        self.idle_sockets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -167,7 +164,7 @@ impl ApplicationPort {
             never = connections.accept(&listener, &serve) => match never {},
         };
         if disposal == Some(SocketDisposal::Keep) {
-            ports.idle_sockets().push(listener.into_std()?);
+            ports.idle_sockets.lock().push(listener.into_std()?);
         } else {
             drop(listener);
         }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use parking_lot::Mutex;
 
 use super::policy::FirewallPolicy;
 use super::table::{self, NftTable, TABLE_FAMILY};
@@ -149,7 +150,7 @@ impl NftablesAndUfwRuleManager {
             desired.keep_local_user_rules(installed);
         }
 
-        let mismatch = self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mismatch = self.listing_mismatch.lock().clone();
         let confirmed =
             |actual: &NftTable| mismatch.as_ref().is_some_and(|mismatch| mismatch.confirms(&desired, actual));
         let same = |actual: &NftTable| *actual == desired || confirmed(actual);
@@ -187,7 +188,7 @@ impl NftablesAndUfwRuleManager {
         if !diff.table_in_sync {
             self.tools.run("nft", &["-j", "-f", "-"], diff.desired.replace_transaction()).await?;
             let listed = self.read_table().await?;
-            let mut mismatch = self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut mismatch = self.listing_mismatch.lock();
             *mismatch = listed.and_then(|listed| {
                 NftTableReadbackMismatch::detect(mismatch.as_ref(), diff.desired.clone(), listed)
             });

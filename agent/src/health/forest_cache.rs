@@ -1,12 +1,13 @@
 //! Coalesces concurrent queries for the health of the whole forest, because each query costs every node a response.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::agent_client::{ForestHealthSource, NodeHealth};
@@ -46,7 +47,7 @@ impl ForestHealthCache {
     }
 
     fn current_query(&self) -> SharedQuery {
-        let mut last = self.last_query.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_query.lock();
         let is_reusable = |query: &SharedQuery| {
             query.peek().is_none_or(|(finished_at, _)| finished_at.elapsed() < CACHE_TTL)
         };

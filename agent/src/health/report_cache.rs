@@ -1,11 +1,12 @@
 //! Caches the serialized `/health` body, so that concurrent requests share one rendering.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use forest_basics::reason::HealthStatus;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use crate::health::{HttpCallerTrustLevel, build_report};
 use crate::node::NodeStatus;
@@ -40,7 +41,7 @@ impl HealthReportCache {
             HttpCallerTrustLevel::Trusted => &self.trusted,
             HttpCallerTrustLevel::Untrusted => &self.untrusted,
         };
-        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = slot.lock();
         slot.take_if(|cached| {
             !Arc::ptr_eq(&cached.node_status, node_status) || now >= cached.rendered_at + CACHE_TTL
         });

@@ -15,9 +15,10 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 
 /// Time without a request after which a connection counts as idle. It allows for a TLS handshake over a slow link.
@@ -83,7 +84,7 @@ impl ConnActivity {
 
     /// Records that the client has sent bytes. More of the same request do not make it younger.
     pub fn record_request(&self, now: Instant) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if !state.has_request {
             *state = ActivityState { has_request: true, since: now };
         }
@@ -91,11 +92,7 @@ impl ConnActivity {
 
     /// Records that bytes were sent to the client.
     pub fn record_response(&self, now: Instant) {
-        *self.state() = ActivityState { has_request: false, since: now };
-    }
-
-    fn state(&self) -> MutexGuard<'_, ActivityState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock() = ActivityState { has_request: false, since: now };
     }
 }
 
@@ -122,11 +119,11 @@ pub struct EvictionCounts(Arc<Mutex<BTreeMap<u16, PortEvictions>>>);
 impl EvictionCounts {
     /// Changes the counts of `port`, which start at zero.
     pub(super) fn update(&self, port: u16, change: impl FnOnce(&mut PortEvictions)) {
-        change(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(port).or_default());
+        change(self.0.lock().entry(port).or_default());
     }
 
     pub fn by_port(&self) -> BTreeMap<u16, PortEvictions> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 
@@ -152,7 +149,7 @@ impl<K: Copy + Eq + Hash> ConnLimiter<K> {
         }
 
         let candidates = self.connections.iter().map(|(key, (network, activity))| {
-            let ActivityState { has_request, since } = *activity.state();
+            let ActivityState { has_request, since } = *activity.0.lock();
             let excess = self.networks[network].saturating_sub(self.limits.network_share);
             let unused_excess = if has_request { 0 } else { excess };
             let is_busy = has_request || now.saturating_duration_since(since) < IDLE_THRESHOLD;

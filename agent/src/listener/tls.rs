@@ -3,11 +3,12 @@
 //! The agent presents its identity key, which callers compare with the signed document, whatever the engine is and
 //! whether or not it runs. Anyone can fetch the certificate, so it has the node's name and no address.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use forest_basics::id::NodeId;
 use forest_core::keys::NodeKey;
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ParsedCertificate};
 use rustls::sign::SingleCertAndKey;
@@ -69,7 +70,7 @@ impl TlsAcceptorCache {
 
     fn current_configs(&self) -> anyhow::Result<ServerConfigs> {
         let key = (self.current_key)().context("the node has no key")?;
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         if let Some((_, configs)) = cached.as_ref().filter(|(cached_key, _)| *cached_key == key) {
             return Ok(configs.clone());
         }

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
 use forest_host::supervisor::CHILD_OUTPUT_TARGET;
+use parking_lot::Mutex;
 use tracing::field::{Field, Value, Visit};
 use tracing::{Event, Subscriber};
 use tracing_journald::{Priority, PriorityMappings};
@@ -60,7 +60,7 @@ impl<S: Subscriber + for<'span> LookupSpan<'span>> Layer<S> for JournalLayer {
         if metadata.target() == CHILD_OUTPUT_TARGET
             && let Some(child) = text.field("child")
         {
-            let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut children = self.children.lock();
             if !children.contains_key(child)
                 && let Ok(layer) = connect_as(child)
             {

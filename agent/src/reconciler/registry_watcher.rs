@@ -17,14 +17,15 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{self as thread_mpsc, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::{cluster_record, signed_document};
 use forest_host::atomic_file::{FileIdentity, file_identity, identity_from_metadata};
 use forest_host::file_events::FileChangeSubscriber;
 use notify::{Config, Event, PollWatcher, RecursiveMode, Watcher};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
 use crate::config::AgentSettings;
@@ -261,7 +262,7 @@ impl WatchedRegistryFiles {
             let _ = event_tx.send(());
         };
         let on_initial_scan = move |path: notify::Result<PathBuf>| {
-            lock(&scanned_paths).extend(path.ok());
+            scanned_paths.lock().extend(path.ok());
         };
 
         match PollWatcher::with_initial_scan(
@@ -289,7 +290,7 @@ impl WatchedRegistryFiles {
             if std::mem::replace(last_identity, current) != current {
                 let _ = self.change_tx.send(());
             }
-            let was_file = lock(&self.watched_paths).contains(file);
+            let was_file = self.watched_paths.lock().contains(file);
             if is_file == was_file {
                 is_any_watched |= is_file;
                 continue;
@@ -297,7 +298,7 @@ impl WatchedRegistryFiles {
             let _ = if is_file {
                 self.watcher.watch(file, RecursiveMode::NonRecursive)
             } else {
-                lock(&self.watched_paths).remove(file);
+                self.watched_paths.lock().remove(file);
                 self.watcher.unwatch(file)
             };
             let _ = self.change_tx.send(());
@@ -306,10 +307,6 @@ impl WatchedRegistryFiles {
             let _ = self.watcher.poll();
         }
     }
-}
-
-fn lock(paths: &Mutex<BTreeSet<PathBuf>>) -> MutexGuard<'_, BTreeSet<PathBuf>> {
-    paths.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -12,12 +12,13 @@ mod client;
 mod directory;
 mod server;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_core::rpc::ShareRequest;
 use forest_core::signed_document::SignedForestDocument;
 use forest_host::atomic_file::FileIdentity;
 use forest_shared_file::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
+use parking_lot::Mutex;
 
 use self::client::HostClient;
 use self::directory::HostedDirectory;
@@ -41,7 +42,7 @@ impl BuiltInShare {
     }
 
     fn document(&self) -> Result<AcceptedDocument, ShareFailure> {
-        let mut cached = self.document.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.document.lock();
         let identity = stored_document_identity(&self.settings);
         if identity != cached.as_ref().map(|(known, _)| *known) {
             *cached = identity.zip(stored_document(&self.settings));

@@ -2,7 +2,7 @@
 //! has lost is restored from them.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::error::format_chain;
 use forest_basics::id::{ForestId, NodeId};
@@ -10,6 +10,7 @@ use forest_core::cluster_record::ClusterRecordFile;
 use forest_core::registry::Registry;
 use forest_host::atomic_file::{create_parent_dirs, write_atomic};
 use forest_shared_file::SharedFile;
+use parking_lot::Mutex;
 
 use crate::config::AgentSettings;
 use crate::host::blocking::run_blocking;
@@ -73,13 +74,9 @@ impl RegistryCache {
         }
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, RegistryCacheState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the last observed registry, which may come from a previous agent run.
     pub fn registry(&self) -> Option<Arc<Registry>> {
-        self.state().registry.clone()
+        self.state.lock().registry.clone()
     }
 
     /// Returns the cached registry if it has an entry for this node. The shared registry must then be a later version
@@ -108,7 +105,7 @@ impl RegistryCache {
 
     /// Updates the in-memory copy of the shared registry.
     pub(crate) fn update(&self, registry: Registry) {
-        self.state().registry = Some(Arc::new(registry));
+        self.state.lock().registry = Some(Arc::new(registry));
     }
 
     /// Persists the registry's text and the time of this node's removal. Blocks.
@@ -118,7 +115,7 @@ impl RegistryCache {
         // A client of the share can pad the registry until the copy would be too large to read back.
         if has_changed && Registry::parse(text).is_ok() {
             let write_error = write_atomic(&self.registry, text, 0o600).err().map(|err| format_chain(&err));
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.last_write_error != write_error
                 && let Some(write_error) = &write_error
             {

@@ -8,8 +8,8 @@ pub(crate) mod registration;
 pub(crate) mod verified;
 
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use forest_basics::error::format_chain;
@@ -22,6 +22,7 @@ use forest_shared_file::{
     FileReadError, FsRegistryBackend, ParsedFile, RegistryBackend, RegistryTimeouts, RegistryUpdateQueue,
     SharedFilePaths, SystemClock,
 };
+use parking_lot::Mutex;
 
 use self::duplicate_id::DuplicateNodeIdDetector;
 use self::verified::VerifiedShareState;

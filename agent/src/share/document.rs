@@ -6,7 +6,7 @@ pub(crate) mod own_copy;
 mod peers;
 pub(crate) mod trust;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
@@ -16,6 +16,7 @@ use forest_core::keys::{NodeKey, NodePublicKey};
 use forest_core::registry::Registry;
 use forest_core::signed_document::{self, DocumentRejection, SignedForestDocument};
 use forest_shared_file::{FileReadError, FileUpdateOptions, FileUpdateOutcome, SharedFile as _};
+use parking_lot::Mutex;
 
 use self::admission_queue::DocumentWithRequests;
 use self::open_forest::OpenForestChange;
@@ -113,10 +114,6 @@ impl SignedDocumentStore {
         comparison.admitted(settings)
     }
 
-    fn history(&self) -> MutexGuard<'_, OpenForestHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn compare(
         &self,
         key: NodeKey,
@@ -131,7 +128,7 @@ impl SignedDocumentStore {
                 Err(rejection) => (known, Some(rejection)),
             };
 
-        let mut history = self.history();
+        let mut history = self.history.lock();
         match rejection {
             Some(DocumentRejection::UnknownSigner(_)) => history.has_been_closed = true,
             None => history.has_been_closed = false,
@@ -210,12 +207,12 @@ impl SignedDocumentStore {
         let entries = registry.entries(&self.share_client.settings.forest);
         let entry = entries.iter().find(|entry| entry.id == node.as_str());
         let mut is_alive = accepted.former_membership().is_some()
-            && self.history().replaced_key_at.is_some_and(|at| at.elapsed() < RIVAL_MACHINE_TTL);
+            && self.history.lock().replaced_key_at.is_some_and(|at| at.elapsed() < RIVAL_MACHINE_TTL);
         if let Some(address) = entry.and_then(|entry| Some((entry.address()?.ip(), entry.health_port())))
             && fetch_health(AgentEndpoint::member(address.into(), listed)).await.is_ok()
         {
             // From now on, a failed request is enough to consider that machine dead.
-            self.history().replaced_key_at = None;
+            self.history.lock().replaced_key_at = None;
             is_alive = true;
         }
 
@@ -247,7 +244,7 @@ impl SignedDocumentStore {
         let options = FileUpdateOptions { files, create_missing: true, intent };
         self.share_client.update_file(dir, options, cached, apply).await?;
         if replaces_key {
-            self.history().replaced_key_at = Some(Instant::now());
+            self.history.lock().replaced_key_at = Some(Instant::now());
         }
         Ok(())
     }

@@ -9,13 +9,14 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use forest_basics::secret::Secret;
 use forest_host::log_repeats::RepeatedLogFilter;
 use forest_host::own_thread::spawn_on_own_thread;
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -135,7 +136,7 @@ impl ConnectionHandler {
     }
 
     fn log_unreachable(&self, target: SocketAddr, err: &io::Error) {
-        let mut logged_errors = self.logged_errors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged_errors = self.logged_errors.lock();
         if logged_errors.admits(&err.to_string(), Instant::now()) {
             tracing::warn!(address = %target, %err, "failed to connect to the application behind a TLS port");
         }

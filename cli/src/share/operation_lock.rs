@@ -15,7 +15,6 @@ mod tests;
 
 use std::path::PathBuf;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::operation_lock::LOCK_TTL;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -171,7 +171,7 @@ impl OperationLock {
 
     /// Releases the lock if it is held. This blocks until the share responds.
     pub(crate) fn release(&self) {
-        let renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let renewal = self.renewal.lock().take();
         if let Some(RenewalThread { stop, thread, .. }) = renewal {
             drop(stop);
             // A lock that was not deleted expires.
@@ -213,7 +213,7 @@ impl OperationLock {
             return None;
         }
 
-        let renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+        let renewal = self.renewal.lock();
         if let Some(held) = renewal.as_ref()
             && held.forest == *forest
             && held.generation == share_generation(share, forest)
@@ -254,7 +254,7 @@ impl OperationLock {
             stop,
             thread,
         };
-        *self.renewal.lock().unwrap_or_else(PoisonError::into_inner) = Some(renewal);
+        *self.renewal.lock() = Some(renewal);
         Ok(())
     }
 }

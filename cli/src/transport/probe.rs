@@ -15,7 +15,7 @@ mod trust;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::error::root_cause_message;
@@ -36,6 +36,7 @@ use forest_core::rpc::MAX_MESSAGE_BYTES;
 use forest_core::streams::{StreamHealthReport, StreamInventory};
 use futures::FutureExt as _;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -406,7 +407,7 @@ impl NodeProbeHttpClient {
 
     /// Returns the client that accepts only the agent with `key`.
     fn tls_client(&self, key: &NodePublicKey) -> reqwest::Result<Client> {
-        let mut clients = self.tls_clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.tls_clients.lock();
         if let Some((_, client)) = clients.iter().find(|(other, _)| other == key) {
             return Ok(client.clone());
         }

@@ -3,13 +3,14 @@
 //! A hint says what keeps running and how to resume or undo the command. A command registers its hint before it starts
 //! work that would outlast it, and the signal listener prints the hint.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::diagnosis::suggested_command::quote_if_needed;
+use parking_lot::Mutex;
 
 use crate::error::CliError;
 use crate::ui::Text;
@@ -77,13 +78,13 @@ impl CtrlCHandlerState {
     }
 
     fn set_effect(&self, effect: CtrlCBehaviour) {
-        *self.effect.lock().unwrap_or_else(PoisonError::into_inner) = effect;
+        *self.effect.lock() = effect;
     }
 
     /// Returns the text to print on interruption, which may be empty. Returns `None` if the command handles signals
     /// itself.
     pub(crate) fn message(&self) -> Option<Text> {
-        match &*self.effect.lock().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.effect.lock() {
             CtrlCBehaviour::NoHint => Some(Text::default()),
             CtrlCBehaviour::Hint(hint) => Some(hint.render()),
             CtrlCBehaviour::HandledByCommand => None,
@@ -92,7 +93,7 @@ impl CtrlCHandlerState {
 
     /// Returns the interruption as an error, for machine-readable output.
     pub(super) fn to_error(&self) -> CliError {
-        let effect = self.effect.lock().unwrap_or_else(PoisonError::into_inner);
+        let effect = self.effect.lock();
         let CtrlCBehaviour::Hint(hint) = &*effect else {
             return CliError::new(Reason::Interrupted, "interrupted");
         };

@@ -16,7 +16,7 @@ pub(crate) mod wrap;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use colour::Colour;
@@ -24,6 +24,7 @@ use forest_basics::reason::Reason;
 use forest_core::diagnosis::ForestReach;
 use forest_core::streams::format_count;
 use interrupt::CtrlCHandlerState;
+use parking_lot::Mutex;
 use progress::{ProgressDisplayMode, ProgressReporter, SharedSpinners};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 use serde::Serialize;
@@ -158,33 +159,29 @@ impl Ui {
         Self::new(&GlobalArgs { json: true, ..GlobalArgs::default() }, &EnvironmentVariables::default(), [])
     }
 
-    fn suggestions(&self) -> MutexGuard<'_, SuggestionContext> {
-        self.suggestions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Names the forest that the commands in later messages refer to.
     pub(crate) fn set_forest(&self, forest: &str) {
-        self.suggestions().forest = Some(forest.to_owned());
+        self.suggestions.lock().forest = Some(forest.to_owned());
     }
 
     /// Returns the forest that the command has opened, if it has.
     pub(crate) fn forest(&self) -> Option<String> {
-        self.suggestions().forest.clone()
+        self.suggestions.lock().forest.clone()
     }
 
     /// Adapts the commands in later messages to the way in which the forest's nodes are reached.
     pub(crate) fn set_forest_reach(&self, reach: ForestReach) {
-        self.suggestions().reach = Some(reach);
+        self.suggestions.lock().reach = Some(reach);
     }
 
     /// Sanitizes a message, and adapts the commands that it suggests.
     pub(crate) fn prepare_text(&self, text: &str) -> String {
-        sanitize::text(&self.suggestions().adapt(text)).into_owned()
+        sanitize::text(&self.suggestions.lock().adapt(text)).into_owned()
     }
 
     /// Returns `text` for `layout`, with its commands adapted.
     fn render(&self, text: Text, layout: Layout) -> String {
-        text.adapted(&self.suggestions()).render(Layout { shows_whole_tables: self.verbose, ..layout })
+        text.adapted(&self.suggestions.lock()).render(Layout { shows_whole_tables: self.verbose, ..layout })
     }
 
     /// Returns whether the output is machine-readable (JSON).
@@ -213,7 +210,7 @@ impl Ui {
     /// Serializes a value as indented JSON, with its messages adapted.
     fn serialize(&self, value: &Value) -> String {
         let mut value = value.clone();
-        self.suggestions().adapt_json(&mut value);
+        self.suggestions.lock().adapt_json(&mut value);
         sanitize::json(&format!("{value:#}")).into_owned()
     }
 

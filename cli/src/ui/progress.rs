@@ -3,12 +3,13 @@
 mod line;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::size;
 use forest_core::streams::max_list_len;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::line::ProgressLine;
 pub use self::line::WaitKind;
@@ -91,10 +92,12 @@ impl ProgressReporter {
                     self.print_line(node, &text);
                 }
             }
-            ProgressDisplayMode::Spinners(spinners) if line.text().is_empty() => spinners.lock().remove(node),
+            ProgressDisplayMode::Spinners(spinners) if line.text().is_empty() => {
+                spinners.0.lock().remove(node);
+            }
             ProgressDisplayMode::Spinners(spinners) => {
                 let text = spinner_message(node, line.text(), terminal::width_of(std::io::stderr()));
-                spinners.lock().get_or_create(node, SPINNER_TEMPLATE).set_message(text);
+                spinners.0.lock().get_or_create(node, SPINNER_TEMPLATE).set_message(text);
             }
         }
     }
@@ -105,7 +108,7 @@ impl ProgressReporter {
         match &self.mode {
             ProgressDisplayMode::Silent => {}
             ProgressDisplayMode::Lines => print(),
-            ProgressDisplayMode::Spinners(spinners) => spinners.lock().multi_progress.suspend(print),
+            ProgressDisplayMode::Spinners(spinners) => spinners.0.lock().multi_progress.suspend(print),
         }
     }
 
@@ -124,7 +127,7 @@ impl ProgressReporter {
                 );
             }
             ProgressDisplayMode::Spinners(spinners) => {
-                let mut bars = spinners.lock();
+                let mut bars = spinners.0.lock();
                 let bar = bars.get_or_create(label, TRANSFER_TEMPLATE);
                 bar.set_length(total.max(transferred));
                 bar.set_position(transferred);
@@ -152,7 +155,7 @@ impl ProgressReporter {
         self.last_advance = Instant::now();
         let line = self.lines.remove(node).unwrap_or_default();
         match &self.mode {
-            ProgressDisplayMode::Spinners(spinners) => spinners.lock().remove(node),
+            ProgressDisplayMode::Spinners(spinners) => spinners.0.lock().remove(node),
             ProgressDisplayMode::Lines if line.was_last_printed(&sanitize::line(message)) => return,
             ProgressDisplayMode::Lines | ProgressDisplayMode::Silent => {}
         }
@@ -179,20 +182,16 @@ impl Drop for ProgressReporter {
     fn drop(&mut self) {
         if let ProgressDisplayMode::Spinners(spinners) = &self.mode {
             for node in self.lines.keys() {
-                spinners.lock().remove(node);
+                spinners.0.lock().remove(node);
             }
         }
     }
 }
 
 impl SharedSpinners {
-    fn lock(&self) -> MutexGuard<'_, ProgressBars> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Clears all spinners. No new one can start until the guard is dropped.
     pub(crate) fn clear_and_lock(&self) -> MutexGuard<'_, ProgressBars> {
-        let mut bars = self.lock();
+        let mut bars = self.0.lock();
         let names: Vec<String> = bars.bars.keys().cloned().collect();
         for name in &names {
             bars.remove(name);

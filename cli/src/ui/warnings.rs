@@ -2,10 +2,10 @@
 //!
 //! Their state is global, as stderr is, because code without a [`super::Ui`] prints warnings too.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_basics::build::link_docs;
+use parking_lot::Mutex;
 
 use super::print_stderr;
 use super::text::Text;
@@ -23,14 +23,14 @@ pub(crate) fn print(message: &str) {
 
 /// Records that the warning `message` has just been shown.
 pub(crate) fn remember(message: &str) {
-    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut printed = PRINTED.lock();
     printed.retain(|(_, earlier)| earlier != message);
     printed.push((Instant::now(), message.to_owned()));
 }
 
 /// Removes and returns the warnings that were shown long before `now`.
 pub(super) fn take_old(now: Instant) -> Vec<String> {
-    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut printed = PRINTED.lock();
     printed.extract_if(.., |(at, _)| *at + REPEAT_DELAY <= now).map(|(_, message)| message).collect()
 }
 

@@ -2,7 +2,9 @@
 //! knows the forest's secret values and also masks the passwords of URLs and the random paths of webhooks.
 
 use std::ops::Range;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
 
 use crate::secret::{Secret, URL_SAFE_CHARS};
 
@@ -23,7 +25,7 @@ impl Redactor {
     /// Adds values to the set of secrets to redact from logs. Earlier values stay in it, because a running child
     /// process may still use them.
     pub fn add_secrets<'a>(&self, values: impl IntoIterator<Item = &'a Secret>) {
-        let mut secrets = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut secrets = self.0.write();
         // A value with several lines appears in a log one line at a time.
         for value in values.into_iter().flat_map(|value| value.expose().lines()).map(Secret::from) {
             if value.expose().len() >= MIN_REDACTED_LEN && !secrets.contains(&value) {
@@ -38,7 +40,7 @@ impl Redactor {
     /// `***`, or `None` if it contains none of them.
     #[must_use]
     pub fn redact(&self, line: &[u8]) -> Option<String> {
-        let secrets = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let secrets = self.0.read();
         let original = String::from_utf8_lossy(line);
 
         let mut text = original.to_string();

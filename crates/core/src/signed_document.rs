@@ -37,7 +37,7 @@ mod view_token;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::format_version;
 use forest_basics::id::{ForestId, NodeId};
@@ -45,6 +45,7 @@ use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_shared_file::content::parse_object;
 use forest_shared_file::{CorruptFileError, SharedFile, SharedFilePaths};
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
@@ -589,7 +590,7 @@ impl SharedFile for SignedForestDocument {
     fn parse(bytes: &[u8]) -> Result<Self, CorruptFileError> {
         // Every reconcile pass and many steps of a command read the file, which rarely changes.
         static LAST_PARSED: Mutex<Option<(Vec<u8>, SignedForestDocument)>> = Mutex::new(None);
-        let last_parsed = || LAST_PARSED.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_parsed = || LAST_PARSED.lock();
         if let Some((_, file)) = last_parsed().as_ref().filter(|(known, _)| known == bytes) {
             return Ok(file.clone());
         }

@@ -1,11 +1,11 @@
 //! Sends API requests, with authentication, rate limiting, retries, and limits on time, response size and concurrency.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use backon::Retryable as _;
 use forest_basics::http::request_failure::RequestFailure;
 use forest_basics::http::{self, BodyReadError, ProxyPolicy, TrustRoots, system_roots};
+use parking_lot::Mutex;
 use reqwest::{Client, Method};
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -90,7 +90,7 @@ impl HetznerHttpTransport {
 
         // Acquiring cannot fail because the semaphore is never closed.
         let _permit = self.concurrency_limit.acquire().await.ok();
-        let delay = self.rate_limiter().reserve(Instant::now());
+        let delay = self.rate_limiter.lock().reserve(Instant::now());
         tokio::time::sleep(delay).await;
 
         let started_at = Instant::now();
@@ -101,7 +101,7 @@ impl HetznerHttpTransport {
         }
         let response = request.send().await.map_err(|err| self.no_response(api_request, &err))?;
 
-        self.rate_limiter().update(response.headers());
+        self.rate_limiter.lock().update(response.headers());
         let status = response.status();
         tracing::debug!("{request_line}: {} in {} ms", status.as_u16(), started_at.elapsed().as_millis());
         let body = http::read_body(response, MAX_BODY_BYTES).await.map_err(|err| match err {
@@ -116,10 +116,6 @@ impl HetznerHttpTransport {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&body).map_err(|err| invalid(&format!("the response body is not JSON: {err}")))
-    }
-
-    fn rate_limiter(&self) -> std::sync::MutexGuard<'_, HetznerRateLimiter> {
-        self.rate_limiter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the method and URL of an API request, for error and log messages.

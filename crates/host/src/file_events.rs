@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 
+use parking_lot::Mutex;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Errno;
 
@@ -66,10 +67,6 @@ impl FileEventDispatcher {
         Ok(dispatcher)
     }
 
-    fn subscribers(&self) -> MutexGuard<'_, Option<SubscribersByWatch>> {
-        self.subscribers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn add(&self, path: &Path, callback: Weak<ChangeCallback>) -> bool {
         let flags = WatchFlags::ONESHOT
             | WatchFlags::MODIFY
@@ -80,7 +77,7 @@ impl FileEventDispatcher {
             | WatchFlags::DELETE_SELF
             | WatchFlags::MOVE_SELF;
         // The lock keeps an event from being dispatched before its subscriber is listed.
-        let mut subscribers = self.subscribers();
+        let mut subscribers = self.subscribers.lock();
         let Some(subscribers) = subscribers.as_mut() else { return false };
         let Ok(watch) = inotify::add_watch(&self.inotify, path, flags) else { return false };
         let callbacks = subscribers.entry(watch).or_default();
@@ -95,17 +92,17 @@ impl FileEventDispatcher {
         loop {
             match events.next() {
                 Ok(event) if event.events().contains(ReadFlags::QUEUE_OVERFLOW) => {
-                    let all = self.subscribers().replace(BTreeMap::new());
+                    let all = self.subscribers.lock().replace(BTreeMap::new());
                     notify(all.unwrap_or_default().into_values().flatten());
                 }
                 Ok(event) => {
-                    let callbacks = self.subscribers().as_mut().and_then(|all| all.remove(&event.wd()));
+                    let callbacks = self.subscribers.lock().as_mut().and_then(|all| all.remove(&event.wd()));
                     notify(callbacks.unwrap_or_default());
                 }
                 Err(Errno::INTR) => {}
                 Err(err) => {
                     tracing::warn!(%err, "failed to read inotify events; polling files instead");
-                    let all = self.subscribers().take();
+                    let all = self.subscribers.lock().take();
                     notify(all.unwrap_or_default().into_values().flatten());
                     return;
                 }

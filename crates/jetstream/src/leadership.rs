@@ -13,12 +13,12 @@
 //! (`findings/nats-server-ignores-a-step-down-to-a-current-follower.sh`).
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
 use forest_core::nats::monitor::{JetStreamMetadata, RaftGroup};
 use forest_core::streams::LeaderCandidate;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
@@ -140,7 +140,7 @@ impl LeaderMover {
             return Ok(TransferOutcome::Postponed);
         }
 
-        let is_paused = self.history().observe_leader(group, &previous, Instant::now());
+        let is_paused = self.step_downs.lock().observe_leader(group, &previous, Instant::now());
         if previous == successor {
             return Ok(TransferOutcome::Confirmed);
         }
@@ -153,7 +153,7 @@ impl LeaderMover {
             .stream_request(&group.verb("LEADER.STEPDOWN"), group.stream, group.consumer, &request)
             .await
         {
-            Ok(_) => self.history().record(group, successor, Instant::now()),
+            Ok(_) => self.step_downs.lock().record(group, successor, Instant::now()),
             Err(err) if err.is(NatsApiErrorKind::AlreadyLeader) => return Ok(TransferOutcome::Confirmed),
             Err(err) => return Err(err),
         }
@@ -161,7 +161,7 @@ impl LeaderMover {
         let Ok(leader) = timeout(CONFIRM_TIMEOUT, wait_for_next_leader(nats, group, &previous)).await else {
             return Ok(TransferOutcome::Unconfirmed);
         };
-        self.history().observe_leader(group, &leader, Instant::now());
+        self.step_downs.lock().observe_leader(group, &leader, Instant::now());
         Ok(if leader == successor { TransferOutcome::Confirmed } else { TransferOutcome::Unconfirmed })
     }
 
@@ -180,10 +180,6 @@ impl LeaderMover {
             return Ok(TransferOutcome::Postponed);
         }
         self.transfer(nats, GroupName::stream(stream), successor).await
-    }
-
-    fn history(&self) -> MutexGuard<'_, StepDownHistory> {
-        self.step_downs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

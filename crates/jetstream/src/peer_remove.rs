@@ -4,8 +4,10 @@
 //! all further changes (seen with nats-server 2.12.8, after two servers joined at the same moment). It returns the same
 //! error while a real change is waiting for votes, so it is asked to step down only if the error persists.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
@@ -58,7 +60,7 @@ impl PeerRemover {
             _ => None,
         };
         let is_stuck = {
-            let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut refusals = self.refusals.lock();
             refusals.record_and_check_stuck(refusing_leader, Instant::now(), self.stuck_timeout)
         };
 

@@ -10,9 +10,9 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
@@ -106,7 +106,7 @@ impl RegistryUpdateQueue {
         should_stop: &mut dyn FnMut() -> bool,
     ) -> Option<RegistryLeaseQueueHeadGuard> {
         let start = clock.boottime();
-        if start < *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) {
+        if start < *self.bypass_until.lock() {
             return None;
         }
 
@@ -142,7 +142,7 @@ impl RegistryUpdateQueue {
         }
 
         let until = wait.clock.boottime() + wait.timeouts.queue_bypass;
-        *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) = until;
+        *self.bypass_until.lock() = until;
         None
     }
 }

@@ -14,9 +14,9 @@ pub(super) mod acquire;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::backend::{
@@ -221,7 +221,7 @@ pub(super) fn is_abandoned(nonce: &str) -> bool {
 }
 
 fn abandoned_nonces() -> MutexGuard<'static, VecDeque<String>> {
-    ABANDONED_NONCES.lock().unwrap_or_else(PoisonError::into_inner)
+    ABANDONED_NONCES.lock()
 }
 
 /// Removes the files of `nonce` from the active registry lease, the nonce file last, and removes the directory if it is

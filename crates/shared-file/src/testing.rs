@@ -1,9 +1,10 @@
 //! Test helpers for all crates: a virtual clock, and a backend that behaves as on CIFS.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use crate::{Clock, FsRegistryBackend};
 
@@ -23,21 +24,17 @@ impl VirtualClock {
 
     /// Advances the clock by `duration`.
     pub fn advance(&self, duration: Duration) {
-        *self.elapsed() += duration;
-    }
-
-    fn elapsed(&self) -> MutexGuard<'_, Duration> {
-        self.elapsed.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.elapsed.lock() += duration;
     }
 }
 
 impl Clock for VirtualClock {
     fn boottime(&self) -> Duration {
-        *self.elapsed()
+        *self.elapsed.lock()
     }
 
     fn now(&self) -> Timestamp {
-        self.start + *self.elapsed()
+        self.start + *self.elapsed.lock()
     }
 
     fn sleep(&self, duration: Duration) {

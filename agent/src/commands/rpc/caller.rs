@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::rpc::{self, AnyAgentRequest, RpcFileWriter, RpcMessage};
+use parking_lot::{Condvar, Mutex};
 use serde::de::IgnoredAny;
 use tokio_util::sync::CancellationToken;
 
@@ -76,7 +77,7 @@ impl RpcCaller {
     pub fn open_file(&self, path: &str) -> Result<Box<dyn Read + Send>, Fault> {
         let (sender, chunks) = mpsc::sync_channel(MAX_QUEUED_CHUNKS);
         // The lock keeps the readers in the order of their requests.
-        let readers = self.requested_files.lock().unwrap_or_else(PoisonError::into_inner);
+        let readers = self.requested_files.lock();
         // If the caller is gone, the first read fails.
         let _ = readers.send(sender);
         send(&RpcMessage::ReadFile(path.to_owned()))
@@ -119,17 +120,16 @@ static TURN_ENDED: Condvar = Condvar::new();
 
 impl SendingTurn {
     fn take() -> Self {
-        let is_sending = IS_SENDING.lock().unwrap_or_else(PoisonError::into_inner);
-        *TURN_ENDED
-            .wait_while(is_sending, |is_sending| *is_sending)
-            .unwrap_or_else(PoisonError::into_inner) = true;
+        let mut is_sending = IS_SENDING.lock();
+        TURN_ENDED.wait_while(&mut is_sending, |is_sending| *is_sending);
+        *is_sending = true;
         Self
     }
 }
 
 impl Drop for SendingTurn {
     fn drop(&mut self) {
-        *IS_SENDING.lock().unwrap_or_else(PoisonError::into_inner) = false;
+        *IS_SENDING.lock() = false;
         TURN_ENDED.notify_one();
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Cursor, Read};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 
 use forest_basics::fault::Fault;
@@ -10,6 +10,7 @@ use forest_basics::reason::Reason;
 use forest_core::backup::{BackupIdentity, FileDigest, SnapshotFileKind, decrypt_reader, map_concurrently};
 use forest_core::rpc::UnlockedSnapshot;
 use forest_jetstream::snapshot::{SnapshotSource, StreamBackupRecord};
+use parking_lot::Mutex;
 
 use super::pipeline::BackgroundReader;
 
@@ -60,10 +61,6 @@ impl<'a> EncryptedSnapshots<'a> {
 
     fn find(&self, stream: &str) -> Option<&UnlockedSnapshot> {
         self.snapshots.iter().find(|snapshot| snapshot.stream.name == stream)
-    }
-
-    fn prefetched(&self) -> MutexGuard<'_, BTreeMap<String, LoadedArchive>> {
-        self.prefetched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn load_archive(&self, snapshot: &UnlockedSnapshot) -> LoadedArchive {
@@ -130,7 +127,7 @@ impl SnapshotSource for EncryptedSnapshots<'_> {
         // After one failure the others are not tried, because each could take as long as the storage's retries.
         let archives = map_concurrently(&snapshots, |snapshot| self.load_archive(snapshot));
         let names = snapshots.iter().map(|snapshot| snapshot.stream.name.clone());
-        *self.prefetched() = match archives {
+        *self.prefetched.lock() = match archives {
             Ok(archives) => names.zip(archives.into_iter().map(Ok)).collect(),
             Err(fault) => names.map(|name| (name, Err(fault.clone()))).collect(),
         };
@@ -139,7 +136,7 @@ impl SnapshotSource for EncryptedSnapshots<'_> {
     fn open(&self, stream: &str) -> io::Result<Box<dyn Read + '_>> {
         let snapshot = self.find(stream).ok_or(io::ErrorKind::NotFound)?;
         let mut files = ArchiveFile::all_of(snapshot).into_iter();
-        if let Some(loaded) = self.prefetched().remove(stream) {
+        if let Some(loaded) = self.prefetched.lock().remove(stream) {
             let files = files.zip(loaded?).map(|(file, bytes)| file.decrypt_loaded(bytes));
             return Ok(Box::new(DecryptedArchive { files, current: None }));
         }

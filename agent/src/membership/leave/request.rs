@@ -3,10 +3,9 @@
 //! The daemon writes it before it acknowledges `forest-agent leave`, so the request survives the exit of either
 //! process. The `leave` step records its progress there.
 
-use std::sync::{Mutex, PoisonError};
-
 use forest_basics::fault::Fault;
 use forest_basics::reason::ReceivedReasonCode;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
@@ -73,7 +72,7 @@ impl LeaveRequestFile {
 
     /// Durably records a new request, or joins the one in progress, and returns its id. `force` is never withdrawn.
     pub fn submit(&self, force: bool) -> Result<String, Fault> {
-        let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = UPDATE_LOCK.lock();
         let mut request = self.in_progress().unwrap_or_else(|| self.new_request(force));
         request.force |= force;
         self.write(&request)?;
@@ -82,7 +81,7 @@ impl LeaveRequestFile {
 
     /// Durably records the progress of `request`. It keeps a `force` that was submitted after `request` was read.
     pub fn save(&self, request: &NodeLeaveRequest) -> Result<(), Fault> {
-        let _guard = UPDATE_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = UPDATE_LOCK.lock();
         let is_forced = self.read().is_some_and(|stored| stored.request == request.request && stored.force);
         self.write(&NodeLeaveRequest { force: request.force || is_forced, ..request.clone() })
     }

@@ -4,8 +4,8 @@
 //! also start uploads and never finish them, so the oldest unfinished upload makes room for new data.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// The bytes that the bodies may take, and those that they do.
@@ -38,15 +38,11 @@ impl BodyBudget {
     /// Starts the upload of a body, whose bytes count until the result is dropped.
     pub(super) fn begin_upload(&self) -> BodyReservation<'_> {
         let cut = CancellationToken::new();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let id = state.next_id;
         state.next_id += 1;
         state.bodies.insert(id, BufferedBody { bytes: 0, cut: Some(cut.clone()) });
         BodyReservation { budget: self, id, cut }
-    }
-
-    fn state(&self) -> MutexGuard<'_, BudgetState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -80,7 +76,7 @@ pub(super) struct BodyReservation<'a> {
 impl BodyReservation<'_> {
     /// Makes room for `bytes` more. Returns `false` if complete bodies take all of it, or if this upload has been cut.
     pub(super) fn grow(&self, bytes: usize) -> bool {
-        let mut state = self.budget.state();
+        let mut state = self.budget.state.lock();
         while state.used_bytes + bytes > self.budget.max_bytes {
             if self.cut.is_cancelled() || !state.cut_oldest_upload() {
                 return false;
@@ -100,7 +96,7 @@ impl BodyReservation<'_> {
 
     /// Records that the body is complete, so that it is never cut.
     pub(super) fn finish_upload(&self) {
-        if let Some(body) = self.budget.state().bodies.get_mut(&self.id) {
+        if let Some(body) = self.budget.state.lock().bodies.get_mut(&self.id) {
             body.cut = None;
         }
     }
@@ -108,7 +104,7 @@ impl BodyReservation<'_> {
 
 impl Drop for BodyReservation<'_> {
     fn drop(&mut self) {
-        self.budget.state().remove(self.id);
+        self.budget.state.lock().remove(self.id);
     }
 }
 

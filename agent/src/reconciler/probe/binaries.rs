@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::binary::Sha256;
 use forest_host::atomic_file::FileIdentity;
@@ -88,7 +88,7 @@ fn compute_digests(settings: &AgentSettings, agent: Option<Sha256>, inputs: Dige
 }
 
 fn installed_digest(binary: &Path) -> Option<Sha256> {
-    BinaryInspector::shared(binary).lock().unwrap_or_else(PoisonError::into_inner).digest(binary).ok()
+    BinaryInspector::shared(binary).lock().digest(binary).ok()
 }
 
 /// Returns the digest of the binary that the engine `pid` was started from, and records it if the process is new.

@@ -2,7 +2,7 @@
 //! addresses.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::address::NodeAddress;
@@ -13,6 +13,7 @@ use forest_host::network::select::SelectedNodeAddress;
 use forest_host::network::source_addresses::source_addresses;
 use forest_host::network::sticky::StickyAddressSelector;
 use forest_host::network::{HostNetwork, netlink};
+use parking_lot::Mutex;
 
 use crate::config::{AgentSettings, NodeAddressSetting};
 use crate::host::instance::instance_digest;
@@ -54,7 +55,7 @@ impl NodeAddressSelectionStep {
             NodeAddressSetting::Explicit(address) => Ok(use_configured_address(address, peers)),
             NodeAddressSetting::Auto => {
                 let network = netlink::query_network(peers).map_err(|err| netlink_fault(&err))?;
-                let mut selector = self.selector.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut selector = self.selector.lock();
                 let choice =
                     selector.select(&network, Instant::now(), is_host_booting()).map_err(|rejected| {
                         let message = format!(

@@ -4,7 +4,7 @@
 pub(super) mod auxiliary;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::error::format_chain;
@@ -12,6 +12,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_host::atomic_file::{FileIdentity, file_identity};
 use forest_host::share::io_worker::IoWorker;
+use parking_lot::Mutex;
 
 use crate::config::{AgentSettings, BinaryDownloadUrlAndDigest};
 use crate::host::blocking::run_blocking;
@@ -67,7 +68,7 @@ impl BinaryDownloadStep {
     /// Returns what is wrong with the installed binary, if anything. Blocks while a changed file is hashed.
     fn problem(&self) -> Option<Fault> {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
-        let mut inspector = self.inspector.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inspector = self.inspector.lock();
         inspector.inspect(&self.binary, sha256).err()
     }
 

@@ -4,7 +4,7 @@
 //! a server. The files are written right after the check: the steps that start servers need them in the same pass, and
 //! checks never overlap, so older pins cannot replace newer ones. The apply only reloads.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
@@ -13,6 +13,7 @@ use forest_core::registry::MAX_SOURCE_ADDRESSES;
 use forest_core::spec::server_config::ConfiguredServer;
 use futures::future::join_all;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use super::step::{StepRequest, lock_out_after_apply, lock_out_after_change};
 use crate::config::AgentSettings;
@@ -91,7 +92,7 @@ impl CertificatesReconcileStep {
         }
 
         let certificate_file = AgentStateFile::<NodeCertificate>::new(settings);
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         let previous = state.certificate.take().or_else(|| certificate_file.read());
         let certificate =
             NodeCertificate::reuse_or_issue(previous, settings, &admitted.key, names, Timestamp::now())?;

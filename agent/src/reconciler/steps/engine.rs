@@ -3,10 +3,11 @@
 //! The submodules compute the desired state, collect the actual state, decide the next action with a pure function, and
 //! apply that action.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_host::supervisor::ChildProcessControlRequest;
+use parking_lot::Mutex;
 
 use self::action::EngineProcessAction;
 use self::decide::{EngineFactToPersist, EngineReconcileState, decide};
@@ -100,10 +101,6 @@ impl EngineReconcileStep {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, EngineReconcileState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn request_run(&self, request: ChildProcessControlRequest) {
         // Sending fails only while the agent is shutting down.
         let _ = self.supervisor_tx.send((ChildProcessName::Engine, request));
@@ -121,7 +118,7 @@ impl EngineReconcileStep {
             None => self.desired_state(observed)?,
         };
         let inputs = self.collect_inputs(observed, &desired)?;
-        let (decision, updates) = decide(&inputs, &desired, &self.state());
+        let (decision, updates) = decide(&inputs, &desired, &self.state.lock());
         Ok(EngineComparison { desired, decision, updates, launch: inputs.launch_comparison() })
     }
 

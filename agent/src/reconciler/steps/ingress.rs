@@ -6,7 +6,7 @@ mod restart;
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
@@ -18,6 +18,7 @@ use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
 use forest_core::spec::server_config::{ConfiguredServer, ServerConfigState};
 use forest_core::streams::format_count;
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{self, AsyncWriteExt as _};
@@ -126,10 +127,6 @@ impl IngressServerReconcileStep {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, IngressServerReconcileState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Computes the ingress server's desired state from the observed state. Blocks, but writes nothing.
     fn desired_state(&self, observed: &IngressStepInputs) -> Result<DesiredIngressServer, Fault> {
         // This comes first, because a node whose key is retired can no longer read the secrets.
@@ -172,7 +169,7 @@ impl IngressServerReconcileStep {
         };
 
         listeners::omit_blocked(&self.settings, &mut clients);
-        let assigned_pooling = self.state().pooling;
+        let assigned_pooling = self.state.lock().pooling;
         let mesh = RouteMesh::new(&self.settings, addresses.address, &observed.share);
         let config_path = config_files::config_path(&self.settings, ConfiguredServer::Ingress);
         let inputs = IngressServerLaunchInputs {
@@ -238,7 +235,7 @@ impl IngressServerReconcileStep {
         self.versions.require_supported(binary, &NatsServerEngine)?;
         let Some(pid) = observed.ingress.pid else { return Ok(ServerConfigUpdateMethod::None) };
 
-        let unresponsive = self.state().unresponsive_since;
+        let unresponsive = self.state.lock().unresponsive_since;
         let hang_timeout = self.settings.hung_after;
         let is_hung = |(unresponsive_pid, since): (u32, Instant)| {
             unresponsive_pid == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
@@ -254,7 +251,7 @@ impl IngressServerReconcileStep {
             return Ok(ServerConfigUpdateMethod::None);
         }
 
-        let can_reload = match &self.state().loaded_clients {
+        let can_reload = match &self.state.lock().loaded_clients {
             Some(loaded) => !loaded.requires_restart_for(clients),
             // The users that a previous agent gave the server are unknown, and a leaf node would keep its access.
             None => !clients.accepts(ClientProtocol::LeafNodes) && listeners::are_loaded(spec),
@@ -264,7 +261,7 @@ impl IngressServerReconcileStep {
 
     /// Records whether a restart is pending, and returns whether it must wait for other nodes.
     fn waits_for_turn(&self, method: &ServerConfigUpdateMethod) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if *method != ServerConfigUpdateMethod::Restart {
             state.pending_restart = None;
             return false;
@@ -297,7 +294,7 @@ impl IngressServerReconcileStep {
             let _ = timeout(GREETING_TIMEOUT, finish_handshake(connection, &certificate)).await;
         }
 
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if is_responding {
             state.unresponsive_since = None;
             return Ok(());
@@ -359,8 +356,8 @@ impl IngressServerReconcileStep {
             _ => {}
         }
 
-        self.state().pooling = spec.config.pooling();
-        self.state().loaded_clients = Some(clients.clone());
+        self.state.lock().pooling = spec.config.pooling();
+        self.state.lock().loaded_clients = Some(clients.clone());
         Ok(format!(
             "configured the external listener for {}",
             format_count(clients.users.len() as u64, "user")

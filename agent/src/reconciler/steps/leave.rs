@@ -1,6 +1,6 @@
 //! Step `leave`: advances this node's own leave, or removes another node that has left.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
@@ -54,9 +54,9 @@ pub struct NodeLeaveReconcileStep {
     evacuator: Arc<Mutex<StreamEvacuator>>,
     /// What the evacuation was waiting for after its last run, such as a copy and the share of it that is done. A check
     /// reports that in `/health`. It cannot ask `evacuator`, which is locked during a run.
-    evacuation_status: Arc<std::sync::Mutex<Option<String>>>,
+    evacuation_status: Arc<parking_lot::Mutex<Option<String>>>,
     /// The time since which too few meta group voters would remain if this node left.
-    quorum_short_since: Arc<std::sync::Mutex<Option<Instant>>>,
+    quorum_short_since: Arc<parking_lot::Mutex<Option<Instant>>>,
 }
 
 /// The pending work for taking a leaving node out of the forest.
@@ -138,7 +138,7 @@ impl NodeLeaveReconcileStep {
             system_access: self.system_access(observed),
         };
 
-        let mut quorum_short_since = self.quorum_short_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut quorum_short_since = self.quorum_short_since.lock();
         let action =
             defer_quorum_refusal(next_leave_action(&inputs), &mut quorum_short_since, Instant::now());
         PendingNodeLeaveWork::FollowPlan(Box::new(PlannedNodeLeaveAction { action, request, record }))
@@ -183,7 +183,7 @@ impl NodeLeaveReconcileStep {
             }
             NodeLeaveAction::Begin => pending("this node was asked to leave the forest"),
             NodeLeaveAction::Evacuate => {
-                let status = self.evacuation_status.lock().unwrap_or_else(PoisonError::into_inner);
+                let status = self.evacuation_status.lock();
                 pending(status.as_deref().unwrap_or("evacuating this node's streams to other nodes"))
             }
             NodeLeaveAction::RecordStopped => pending("the engine of the leaving node has stopped"),
@@ -215,7 +215,7 @@ impl NodeLeaveReconcileStep {
     }
 
     fn set_evacuation_status(&self, status: Option<String>) {
-        *self.evacuation_status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        *self.evacuation_status.lock() = status;
     }
 
     async fn begin(&self, share: &ObservedShare) -> Result<String, Fault> {

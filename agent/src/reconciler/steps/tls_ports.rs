@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
 use forest_core::spec::{NimsforestHttpPorts, PortSpec};
 use forest_core::streams::format_count;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpSocket;
 
 use crate::application_ports::{ApplicationPortKind, ApplicationPorts};
@@ -61,7 +62,7 @@ impl TlsPortsReconcileStep {
 
     /// Returns the proxies, after forgetting any whose thread has ended.
     fn running_proxies(&self) -> MutexGuard<'_, BTreeMap<u16, TlsProxy>> {
-        let mut proxies = self.proxies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut proxies = self.proxies.lock();
         proxies.retain(|_, proxy| proxy.is_running());
         proxies
     }

@@ -3,12 +3,13 @@
 //! While the tunnel is required and does not confine the routes, this step blocks the start of every server. Where it is
 //! not required, a machine that cannot run it only reports why.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{TunnelReport, TunnelState};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use super::step::{StepRequest, lock_out_after_apply, lock_out_after_change};
 use crate::config::AgentSettings;
@@ -123,7 +124,7 @@ impl TunnelReconcileStep {
         let status = comparison.status();
         let (error, drift) = match &status {
             Ok(ReconcileStepSyncStatus::Drifted(drift)) => {
-                let apply_error = self.apply_error.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let apply_error = self.apply_error.lock().clone();
                 (obstacle.clone().or(apply_error), Some(drift.clone()))
             }
             _ => (obstacle.clone(), None),
@@ -190,7 +191,7 @@ impl ReconcileStep for TunnelReconcileStep {
             Some(mode) => {
                 let TunnelComparison { plan, obstacle, .. } = self.compare(mode, &network, &share).await?;
                 let result = self.system.apply(&plan).await.map_err(|error| obstacle.unwrap_or(error));
-                *self.apply_error.lock().unwrap_or_else(PoisonError::into_inner) = result.clone().err();
+                *self.apply_error.lock() = result.clone().err();
                 result.map(|()| format!("the tunnel has {} peers", plan.peers.len()))
             }
         }

@@ -5,12 +5,13 @@ use std::env::consts::ARCH;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::binary::Sha256;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_host::atomic_file::{FileIdentity, identity_from_metadata};
+use parking_lot::Mutex;
 use rustix::fs::Access;
 
 /// Checks that the file at `path` can run on this host. The error calls it `name`.
@@ -64,7 +65,7 @@ impl BinaryInspector {
     pub fn shared(path: &Path) -> Arc<Mutex<Self>> {
         static INSPECTORS: Mutex<BTreeMap<PathBuf, Arc<Mutex<BinaryInspector>>>> =
             Mutex::new(BTreeMap::new());
-        let mut inspectors = INSPECTORS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inspectors = INSPECTORS.lock();
         Arc::clone(inspectors.entry(path.to_owned()).or_default())
     }
 

@@ -4,11 +4,12 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_basics::version::NatsVersion;
 use forest_host::atomic_file::{FileIdentity, file_identity};
+use parking_lot::Mutex;
 
 use crate::servers::engine::Engine;
 
@@ -26,7 +27,7 @@ impl BinaryVersionCache {
     /// Fails with `engine_not_executable` if `--version` times out, or if the file is open for writing.
     pub fn version_of(&self, binary: &Path, program: &dyn Engine) -> Result<Option<NatsVersion>, Fault> {
         let Some(fingerprint) = file_identity(binary) else { return Ok(None) };
-        let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.lock();
         if let Some((cached_fingerprint, version)) = cache.get(binary)
             && *cached_fingerprint == fingerprint
         {

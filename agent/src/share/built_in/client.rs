@@ -2,13 +2,14 @@
 
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::keys::NodePublicKey;
 use forest_core::rpc::{self, MAX_SHARE_LINE_BYTES, ShareRequest};
 use forest_shared_file::RegistryBackendErrorKind;
 use forest_shared_file::remote::{ShareFailure, ShareResponse};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
 use rustls::{ClientConnection, StreamOwned};
@@ -51,7 +52,7 @@ impl HostClient {
     }
 
     fn state(&self, generation: u64) -> MutexGuard<'_, HostState> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.generation != generation {
             *state = HostState { generation, ..HostState::default() };
         }

@@ -1,6 +1,5 @@
 //! Detects other live agents that use this node's id or address, by probing the addresses in their entries.
 
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -10,6 +9,7 @@ use forest_core::output::AgentIdentity;
 use forest_core::registry::{self, NodeLivenessResults, RegistryNodeEntry};
 use forest_host::instance_id;
 use futures::StreamExt;
+use parking_lot::MutexGuard;
 
 use super::ShareClient;
 use super::duplicate_id::DuplicateNodeIdDetector;
@@ -21,8 +21,8 @@ use crate::node::{NodeAddresses, ObservedEngine, ObservedShare};
 const MAX_CONCURRENT_PROBES: usize = 16;
 
 impl ShareClient {
-    pub(crate) fn duplicate_detector(&self) -> std::sync::MutexGuard<'_, DuplicateNodeIdDetector> {
-        self.duplicate_detector.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn duplicate_detector(&self) -> MutexGuard<'_, DuplicateNodeIdDetector> {
+        self.duplicate_detector.lock()
     }
 
     /// Records this machine's address in the registry entry that a live clone of this machine holds, so that the clone

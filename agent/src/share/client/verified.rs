@@ -1,7 +1,7 @@
 //! The one place where the daemon verifies the registry and the cluster record. It remembers the newest results, which
 //! is what makes a replay harmless.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
@@ -121,7 +121,7 @@ impl ShareVerifier {
 
     /// Adds the verified `registry` to what the node knows, and returns the sum. A concurrent update may know more.
     pub(crate) fn remember_registry(&self, registry: &Registry) -> Registry {
-        let mut state = self.share_client.verified_state();
+        let mut state = self.share_client.verified.lock();
         let view = Arc::new(registry.verified_after(
             self.document.content(),
             state.registry.as_deref(),
@@ -137,7 +137,7 @@ impl ShareVerifier {
     /// Replaces the known record. No merge is needed: only the check of step `cluster_record` calls this, its runs never overlap,
     /// and `view` was verified against the previous record.
     pub(crate) fn remember_record(&self, view: &VerifiedClusterRecord) {
-        self.share_client.verified_state().record = Some(Arc::new(view.clone()));
+        self.share_client.verified.lock().record = Some(Arc::new(view.clone()));
     }
 
     /// Reads the signed document again, and returns whether it has changed. A node is admitted before it signs anything,
@@ -152,18 +152,14 @@ impl ShareVerifier {
 }
 
 impl ShareClient {
-    fn verified_state(&self) -> MutexGuard<'_, VerifiedShareState> {
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the document with which files are verified and signed. Until then, that is the one in `state_dir`.
     pub fn follow(&self, document: &AcceptedDocument) {
-        self.verified_state().document = Some(document.clone());
+        self.verified.lock().document = Some(document.clone());
     }
 
     /// Records a forgery that was `found`, and returns the one to report.
     pub(crate) fn track_tampering(&self, found: Option<Fault>) -> Option<Fault> {
-        let mut state = self.verified_state();
+        let mut state = self.verified.lock();
         if let Some(fault) = found {
             state.tampering = Some((Instant::now(), fault));
         }
@@ -182,7 +178,7 @@ impl ShareClient {
         let backend = self.backend(dir)?;
         let share_client = self.clone();
         let (document, mut registry, mut record) = {
-            let state = self.verified_state();
+            let state = self.verified.lock();
             (state.document.clone(), state.registry.clone(), state.record.clone())
         };
 

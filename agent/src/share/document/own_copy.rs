@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -15,6 +15,7 @@ use forest_core::signed_document::{
 };
 use forest_core::spec::MAX_NODES;
 use forest_host::atomic_file::{FileIdentity, file_identity};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
@@ -47,7 +48,7 @@ struct VerifiedCopy {
 /// Returns what was last read from or written to each path. Many parts of the agent read the file, and share the result.
 fn verified_copies() -> MutexGuard<'static, BTreeMap<PathBuf, VerifiedCopy>> {
     static COPIES: Mutex<BTreeMap<PathBuf, VerifiedCopy>> = Mutex::new(BTreeMap::new());
-    COPIES.lock().unwrap_or_else(PoisonError::into_inner)
+    COPIES.lock()
 }
 
 /// Returns the stored document if it is undamaged, regardless of its signer.

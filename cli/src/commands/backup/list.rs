@@ -1,7 +1,6 @@
 //! `morpheus backup list`. It verifies the manifests, but decrypts nothing and needs no node.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
 use forest_basics::fault::Fault;
@@ -13,6 +12,7 @@ use forest_core::backup::{BackupAuthor, BackupOutline, BackupSummary};
 use forest_core::backup_location::BackupId;
 use forest_core::streams::format_name_list;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -79,11 +79,11 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
     // A directory that cannot be listed is reported below, with the backups that need it.
     let file_checks = Mutex::new((repository.list_all_data().unwrap_or_default(), BTreeMap::new()));
     let catalog = repository.read_catalog(&mut trust, args.signer.key.as_ref(), &|manifest| {
-        let (listings, results) = &mut *file_checks.lock().unwrap_or_else(PoisonError::into_inner);
+        let (listings, results) = &mut *file_checks.lock();
         results.insert(manifest.backup.id.clone(), repository.missing_files(manifest, listings));
     });
     let catalog = catalog.map_err(|fault| args.forest.explain_denial(fault, bucket.as_ref(), cx))?;
-    let (_, mut file_checks) = file_checks.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let (_, mut file_checks) = file_checks.into_inner();
 
     if trust.operators.is_empty() && catalog.backups.is_empty() && !catalog.rejected.is_empty() {
         // Without any key to trust, every backup would look forged.

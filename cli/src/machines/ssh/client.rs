@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::id::NodeId;
@@ -17,6 +17,7 @@ use forest_basics::platform::OperatingSystem;
 use forest_core::spec::MachineSpec;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 
 use super::connection::{SshConnection, SshLoginTarget, is_refused_login};
@@ -105,7 +106,7 @@ impl SshClient {
     }
 
     fn with_cache<T>(&self, access: impl FnOnce(&mut SshClientCache) -> T) -> T {
-        access(&mut self.cache.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.cache.lock())
     }
 
     /// Makes the aliases and host keys of these `machines` available to later logins.

@@ -9,11 +9,11 @@ use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -192,7 +192,7 @@ impl SshConnection {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        let mut master = self.master.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut master = self.master.lock();
         master.as_mut().is_some_and(|master| matches!(master.try_wait(), Ok(None)))
     }
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use forest_basics::id::{ForestId, NodeId};
+use parking_lot::Mutex;
 
 use super::client::SshClient;
 use crate::error::CliError;

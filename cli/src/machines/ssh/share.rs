@@ -4,7 +4,7 @@
 mod channel;
 
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
@@ -65,7 +65,7 @@ pub(crate) fn open(forest: &ForestId, cx: &CliCommandContext<'_>) -> Result<Regi
         runtime: tokio::runtime::Handle::current(),
         state: tokio::sync::Mutex::default(),
     };
-    let mut shares = cx.ssh.shares.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut shares = cx.ssh.shares.lock();
     let open = || RegistryClient::open_built_in(channel).with_operator(cx.config_path, cx.env);
     Ok(shares.entry(forest.clone()).or_insert_with(open).clone())
 }

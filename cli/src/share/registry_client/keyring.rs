@@ -1,13 +1,14 @@
 //! What this machine's operator key does: it unseals documents and signs their successors. No share is involved.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::diagnosis::suggested_command::fill_placeholder;
 use forest_core::keys::OperatorKey;
 use forest_core::signed_document::{ForestDocument, TrustedDocument};
+use parking_lot::Mutex;
 
 use crate::config::operator_key;
 use crate::error::CliError;
@@ -39,7 +40,7 @@ impl Keyring {
 
     /// Returns `document` with its secrets if this machine can read them, and otherwise as it is.
     pub(crate) fn unseal(&self, mut document: TrustedDocument) -> TrustedDocument {
-        let mut last = self.last_unsealed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_unsealed.lock();
         if let Some(last) = last.as_ref().filter(|last| last.file() == document.file()) {
             return last.clone();
         }

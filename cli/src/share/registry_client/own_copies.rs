@@ -1,12 +1,13 @@
 //! This machine's copy of each forest's newest verified document, which decides whom it trusts.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::id::ForestId;
 use forest_core::backup::BackupTrust;
 use forest_core::signed_document::{ForestDocument, SignedForestDocument, TrustedDocument};
 use forest_shared_file::SharedFile as _;
+use parking_lot::Mutex;
 
 use super::device::DeviceDirectory;
 use crate::error::CliError;
@@ -33,7 +34,7 @@ impl OwnCopies {
     /// Returns this machine's copy, without asking the share.
     pub(crate) fn read_sealed_copy(&self, forest: &ForestId) -> Option<TrustedDocument> {
         let bytes = std::fs::read(self.path(forest)?).ok()?;
-        let mut last = self.last_parsed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_parsed.lock();
         if last.as_ref().is_none_or(|last| last.bytes != bytes) {
             let document = TrustedDocument::from_own_copy(SignedForestDocument::parse(&bytes).ok()?).ok()?;
             *last = Some(ParsedCopy { bytes, document });

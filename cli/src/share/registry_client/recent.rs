@@ -4,12 +4,13 @@
 //! share from memory, except that it was in order. Code that sees a sign of a newer document calls
 //! [`RecentReads::forget`]. The registry is reused only on request, and an update starts from neither.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::registry::Registry;
 use forest_core::signed_document::SignedForestDocument;
 use forest_shared_file::{Clock as _, SystemClock};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Time for which a file is reused. An idle agent reads the share as often.
 const MAX_AGE: Duration = Duration::from_secs(5);
@@ -58,7 +59,7 @@ impl RecentReads {
     }
 
     fn files(&self) -> Option<MutexGuard<'_, RecentFiles>> {
-        Some(self.0.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(self.0.as_ref()?.lock())
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::error::root_cause_message;
@@ -17,6 +17,7 @@ use forest_basics::http::request_failure::RequestFailure;
 use forest_basics::id::NodeId;
 use forest_core::output::AgentIdentity;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::{
@@ -76,7 +77,7 @@ impl NodeProbeHttpClient {
         forwarder: Arc<dyn NodePortForwarder>,
         direct_ip: Option<IpAddr>,
     ) {
-        let mut tunnels = self.tunnels.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tunnels = self.tunnels.0.lock();
         let route = tunnels.get(node).map(|tunnel| Arc::clone(&tunnel.route)).unwrap_or_default();
         tunnels.insert(node.clone(), NodeTunnel { forwarder, direct_ip, route });
     }
@@ -108,7 +109,7 @@ impl NodeProbeHttpClient {
     }
 
     fn find_tunnel(&self, node: &NodeId) -> Option<NodeTunnel> {
-        self.tunnels.0.lock().unwrap_or_else(PoisonError::into_inner).get(node).cloned()
+        self.tunnels.0.lock().get(node).cloned()
     }
 
     /// Chooses the route, the HTTP client and the URL for a request to a port of a node.

@@ -4,7 +4,7 @@
 //! writes, and no failure, makes morpheus accept a response without TLS.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::id::{ForestId, NodeId};
@@ -13,6 +13,7 @@ use forest_basics::secret::Secret;
 use forest_core::keys::OperatorKey;
 use forest_core::signed_document::{ForestDocument, ViewTokenAudience};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 
 use crate::error::CliError;
 use crate::share::registry_client::RegistryClient;
@@ -66,7 +67,7 @@ impl ForestTrustCache {
         read: impl Fn() -> Result<ForestTrust, CliError> + Send + Sync + 'static,
     ) {
         let source = ForestTrustSource { read: Arc::new(read), last_read: Arc::default() };
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(source);
+        *self.0.lock() = Some(source);
     }
 
     /// Returns the keys. A failed read is repeated after [`MIN_RELOAD_INTERVAL`].
@@ -81,7 +82,7 @@ impl ForestTrustCache {
 
     async fn get_not_older_than(&self, max_age: Duration) -> TrustReadResult {
         let unknown = |cause: String| CliError::new(Reason::SecretsMissing, cause);
-        let source = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let source = self.0.lock().clone();
         let ForestTrustSource { read, last_read } =
             source.ok_or_else(|| unknown("no forest was selected".to_owned()))?;
 
@@ -125,7 +126,7 @@ mod tests {
         });
         assert_eq!(cache.get().await.unwrap_err().message, "read 1");
 
-        let source = cache.0.lock().unwrap().clone().unwrap();
+        let source = cache.0.lock().clone().unwrap();
         source.last_read.lock().await.as_mut().unwrap().0 -= MIN_RELOAD_INTERVAL;
 
         assert_eq!(cache.get().await.unwrap_err().message, "read 2");

@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use forest_basics::id::NodeId;
 use forest_basics::serde_as_text;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -170,7 +170,7 @@ impl StatementSignature {
 /// Returns the digests of the signer, the signature and the message of each remembered verification.
 fn valid_signatures() -> MutexGuard<'static, BTreeSet<[[u8; 32]; 3]>> {
     static VALID: Mutex<BTreeSet<[[u8; 32]; 3]>> = Mutex::new(BTreeSet::new());
-    VALID.lock().unwrap_or_else(PoisonError::into_inner)
+    VALID.lock()
 }
 
 impl fmt::Display for StatementSignature {

@@ -11,11 +11,12 @@
 use std::any::Any;
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
+use std::sync::Arc;
 use std::sync::mpsc::{self, SyncSender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -109,13 +110,13 @@ impl IoWorker {
 
         let (sender, result) = oneshot::channel();
         let slot = Arc::clone(&self.running);
-        *lock(&slot) = Some(running.clone());
+        *slot.lock() = Some(running.clone());
         self.send(Box::new(move || {
             let outcome = panic::catch_unwind(AssertUnwindSafe(job));
             // Drop an unwanted result here, while the worker still counts as busy, because closing a file on a hung
             // share can also hang.
             drop(sender.send(outcome));
-            *lock(&slot) = None;
+            *slot.lock() = None;
             drop(queue_guard);
         }))?;
 
@@ -132,13 +133,13 @@ impl IoWorker {
     /// earlier.
     async fn acquire_queue_lock(&self, next: &RunningIoJob) -> Result<OwnedMutexGuard<()>, IoWorkerError> {
         loop {
-            let current_job = lock(&self.running).clone();
+            let current_job = self.running.lock().clone();
             let wake_at = current_job.map_or(next.deadline, |job| job.deadline.min(next.deadline));
             if let Ok(queue_guard) = timeout_at(wake_at, Arc::clone(&self.queue_lock).lock_owned()).await {
                 return Ok(queue_guard);
             }
             let now = Instant::now();
-            let current_job = lock(&self.running).clone();
+            let current_job = self.running.lock().clone();
             match current_job {
                 Some(job) if job.deadline <= now || next.deadline <= now => return Err(job.into_hung_error()),
                 None if next.deadline <= now => return Err(next.clone().into_hung_error()),
@@ -151,7 +152,7 @@ impl IoWorker {
     /// Sends `job` to the I/O worker's thread, starting it if necessary. Never blocks, because the caller holds the
     /// queue lock and the channel is therefore empty.
     fn send(&self, job: BlockingJob) -> Result<(), IoWorkerError> {
-        let mut thread = lock(&self.thread);
+        let mut thread = self.thread.lock();
         let job = match thread.as_ref() {
             Some(jobs) => match jobs.send(job) {
                 Ok(()) => return Ok(()),
@@ -167,7 +168,7 @@ impl IoWorker {
             }
         });
         if let Err(source) = spawn_result {
-            *lock(&self.running) = None;
+            *self.running.lock() = None;
             let worker = self.name.clone();
             return Err(IoWorkerError::SpawnFailed { worker, source });
         }
@@ -180,10 +181,6 @@ impl IoWorker {
 }
 
 /// Locks a mutex and ignores poisoning. The values are replaced whole, so a panic cannot leave them half-written.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn panic_error(description: &str, panic: &(dyn Any + Send)) -> IoWorkerError {
     let message = panic
         .downcast_ref::<&str>()

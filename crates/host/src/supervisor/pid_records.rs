@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::atomic_file::{self, FileError};
@@ -59,13 +59,13 @@ impl PidRecordStore {
     }
 
     pub(super) fn get(&self, name: &str) -> Option<ChildPidFileEntry> {
-        let children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        let children = self.children.lock();
         children.get(name).cloned()
     }
 
     /// Sets the pid record of child `name`, or removes it if `record` is `None`. A write failure is only logged.
     pub(super) fn set(&self, name: &str, record: Option<ChildPidFileEntry>) {
-        let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut children = self.children.lock();
         if children.get(name) == record.as_ref() {
             return;
         }

@@ -8,13 +8,14 @@
 //! message is merely late, the overlap ends when it arrives, and each update first checks the count that it replaces.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::Message;
 use forest_basics::wait::Poller;
 use futures::StreamExt as _;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -79,14 +80,10 @@ impl StreamClaim {
 struct ClaimTable(Arc<Mutex<BTreeMap<String, StreamClaim>>>);
 
 impl ClaimTable {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StreamClaim>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Makes `wanted` the claimed streams, and returns the announcements of the changes. A claim that has lapsed, as
     /// after a pause of the process, starts again behind whoever has taken over.
     fn replace(&self, wanted: &BTreeSet<String>, rank: ClaimRank) -> Vec<ClaimAnnouncement> {
-        let mut claims = self.lock();
+        let mut claims = self.0.lock();
         let ended = claims.extract_if(.., |stream, claim| !wanted.contains(stream) || claim.has_lapsed());
         let mut announcements: Vec<_> = ended
             .map(|(stream, claim)| ClaimAnnouncement { stream, rank: claim.rank, is_released: true })
@@ -101,14 +98,14 @@ impl ClaimTable {
     }
 
     fn renewals(&self) -> Vec<ClaimAnnouncement> {
-        let claims = self.lock();
+        let claims = self.0.lock();
         let live = claims.iter().filter(|(_, claim)| !claim.has_lapsed());
         live.map(|(stream, claim)| ClaimAnnouncement::claiming(stream, claim.rank)).collect()
     }
 
     /// Takes an announcement, and returns the objection to it if there is one.
     fn hear(&self, heard: ClaimAnnouncement) -> Option<ClaimAnnouncement> {
-        let mut claims = self.lock();
+        let mut claims = self.0.lock();
         let claim = claims.get_mut(&heard.stream).filter(|claim| !claim.has_lapsed())?;
         let now = Instant::now();
         if heard.is_released {
@@ -142,7 +139,7 @@ impl StreamClaims {
     pub(super) async fn claim(&self, mut streams: BTreeSet<String>) -> BTreeSet<String> {
         self.wanted.send_replace(streams.clone());
         let is_announced =
-            |stream: &String| self.table.lock().get(stream).is_some_and(StreamClaim::is_announced);
+            |stream: &String| self.table.0.lock().get(stream).is_some_and(StreamClaim::is_announced);
         let poller = Poller::new(ANNOUNCE_INTERVAL, OBJECTION_DELAY / 5);
         while !streams.iter().all(is_announced) && poller.pause().await {}
         streams.retain(|stream| self.holds(stream));
@@ -150,7 +147,7 @@ impl StreamClaims {
     }
 
     pub(super) fn holds(&self, stream: &str) -> bool {
-        self.table.lock().get(stream).is_some_and(|claim| {
+        self.table.0.lock().get(stream).is_some_and(|claim| {
             claim.is_announced() && claim.rivals.values().all(|heard_at| heard_at.elapsed() >= CLAIM_TTL)
         })
     }

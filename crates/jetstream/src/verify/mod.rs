@@ -17,7 +17,7 @@ mod repair;
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::fault::Fault;
@@ -33,6 +33,7 @@ use forest_core::streams::{InventoryCompleteness, InventoryStream, StreamInvento
 use futures::future::{join_all, try_join_all};
 use interest::SequenceComparison;
 use pacing::{Throttle, VerificationProgress, WorkBudget};
+use parking_lot::Mutex;
 use reader::{ReplicaReader, TemporaryConsumers};
 
 use crate::client::NatsClient;
@@ -184,7 +185,7 @@ struct SharedVerification {
 
 impl SharedVerification {
     fn latest_inventory(&self) -> Arc<StreamInventory> {
-        Arc::clone(&self.latest_inventory.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.latest_inventory.lock())
     }
 }
 
@@ -202,7 +203,7 @@ struct StreamVerifier<'a> {
 impl StreamVerifier<'_> {
     async fn renew_inventory(&mut self) -> NatsResult<()> {
         self.inventory = self.observer.inventory().await?;
-        let mut latest = self.shared.latest_inventory.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.shared.latest_inventory.lock();
         *latest = Arc::clone(&self.inventory);
         Ok(())
     }

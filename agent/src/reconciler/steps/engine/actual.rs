@@ -25,7 +25,7 @@ impl EngineReconcileStep {
     pub(super) fn desired_state(&self, observed: &ObservedClusterMember) -> Result<DesiredEngine, Fault> {
         let binary = self.nats_server_binary(observed);
         let options = observed.share.server_options(&self.settings);
-        let pooling = self.state().requested_spec().and_then(|spec| spec.config.pooling());
+        let pooling = self.state.lock().requested_spec().and_then(|spec| spec.config.pooling());
         let server = match (&binary, &options) {
             (Ok(binary), Ok(options)) => Ok(NatsServerBinary {
                 binary,

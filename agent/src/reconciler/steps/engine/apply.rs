@@ -130,7 +130,7 @@ impl EngineReconcileStep {
     }
 
     fn request_stop(&self, cause: &str) {
-        self.state().last_request = Some(EngineRunOrStopRequest::Stop);
+        self.state.lock().last_request = Some(EngineRunOrStopRequest::Stop);
         self.request_run(ChildProcessControlRequest::Stop { reason: cause.to_owned() });
     }
 
@@ -162,7 +162,7 @@ impl EngineReconcileStep {
         if let (None, Some(founder)) = (observed.engine.pid(), run.start_after) {
             wait_for_route_port(founder).await;
         }
-        self.state().last_request = Some(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
+        self.state.lock().last_request = Some(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
         self.request_run(ChildProcessControlRequest::Run(spec.command.clone()));
 
         match action {
@@ -170,7 +170,7 @@ impl EngineReconcileStep {
                 Ok(format!("running the engine with config {}", spec.config_path.display()))
             }
             EngineProcessAction::Reload(pid) => {
-                self.state().last_reload_at = Some(Instant::now());
+                self.state.lock().last_reload_at = Some(Instant::now());
                 ServerReloader::new(&self.settings, ConfiguredServer::Engine, pid)
                     .load_staged_config(spec)
                     .await?;
@@ -182,12 +182,12 @@ impl EngineReconcileStep {
                     return Ok("the engine needs no change".to_owned());
                 };
                 let result = self.switch_to_nimsforest(pid, nimsforest_spec, observed).await?;
-                self.state().last_replacement = Some((pid, Instant::now()));
+                self.state.lock().last_replacement = Some((pid, Instant::now()));
                 Ok(result)
             }
             EngineProcessAction::SwitchToStandby(pid, cause) => {
                 self.request_run(ChildProcessControlRequest::Replace { pid });
-                self.state().last_replacement = Some((pid, Instant::now()));
+                self.state.lock().last_replacement = Some((pid, Instant::now()));
                 Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {cause}"))
             }
         }

@@ -57,7 +57,7 @@ impl EngineReconcileStep {
             return Ok(observed.cluster.view.version);
         }
 
-        let is_starting = self.state().last_request.is_none()
+        let is_starting = self.state.lock().last_request.is_none()
             && observed.nimsforest.runs.uptime(Instant::now()) < VERSION_REPORT_TIMEOUT;
         if is_starting && self.embedded_version.version().is_none() {
             let message = "NimsForest is running but has not reported its embedded NATS server version yet";

@@ -1,7 +1,6 @@
-use std::sync::{Mutex, PoisonError};
-
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::*;
@@ -31,7 +30,7 @@ struct FakeFirewallState {
 
 impl FakeFirewall {
     fn change<T>(&self, change: impl FnOnce(&mut FakeFirewallState) -> T) -> T {
-        change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.state.lock())
     }
 }
 

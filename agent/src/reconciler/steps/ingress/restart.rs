@@ -41,7 +41,7 @@ impl IngressServerReconcileStep {
         share: &ObservedShare,
         clients: &ExternalClientSettings,
     ) -> bool {
-        let Some(pending) = self.state().pending_restart else { return false };
+        let Some(pending) = self.state.lock().pending_restart else { return false };
         let peers = share.peers();
         let preceding: Vec<_> =
             peers.peers.iter().filter(|peer| peer.id.as_str() < self.settings.node.as_str()).collect();
@@ -52,7 +52,7 @@ impl IngressServerReconcileStep {
             .filter_map(|peer| AgentEndpoint::of_peer(peer, share.admitted()?.content()));
         let queries: Vec<_> = agents.map(|peer| is_restarting(peer, &digest)).collect();
         let has_turn = pending.since.elapsed() >= timeout || !join_all(queries).await.contains(&true);
-        self.state().pending_restart = Some(PendingIngressRestart { has_turn, ..pending });
+        self.state.lock().pending_restart = Some(PendingIngressRestart { has_turn, ..pending });
         has_turn
     }
 

@@ -1,9 +1,10 @@
 //! The part of starting a server that the steps share: validating its configuration, and instructing its supervisor.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use forest_basics::fault::Fault;
 use forest_host::supervisor::{ChildCommand, ChildProcessControlRequest};
+use parking_lot::Mutex;
 
 use crate::config::AgentSettings;
 use crate::host::blocking::run_blocking;
@@ -58,11 +59,11 @@ impl AuxiliaryServerControl {
     }
 
     pub(in crate::reconciler::steps) fn is_run_requested(&self, command: &ChildCommand) -> bool {
-        matches!(&*self.desired(), Some(ChildProcessControlRequest::Run(requested)) if requested == command)
+        matches!(&*self.desired.lock(), Some(ChildProcessControlRequest::Run(requested)) if requested == command)
     }
 
     pub(in crate::reconciler::steps) fn is_stop_requested(&self) -> bool {
-        matches!(*self.desired(), Some(ChildProcessControlRequest::Stop { .. }))
+        matches!(*self.desired.lock(), Some(ChildProcessControlRequest::Stop { .. }))
     }
 
     /// Sends a request, such as a restart, without remembering it as the desired state.
@@ -72,11 +73,7 @@ impl AuxiliaryServerControl {
     }
 
     fn set_desired(&self, request: ChildProcessControlRequest) {
-        *self.desired() = Some(request.clone());
+        *self.desired.lock() = Some(request.clone());
         self.send(request);
-    }
-
-    fn desired(&self) -> MutexGuard<'_, Option<ChildProcessControlRequest>> {
-        self.desired.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -36,7 +36,7 @@ async fn waiting_for_the_io_worker_to_be_idle_ends_when_its_job_finishes_or_on_t
     assert!(futures::poll!(&mut running).is_pending());
     assert!(!worker.wait_until_idle(SHORT_TIMEOUT).await);
     drop(release);
-    assert!(worker.wait_until_idle(LONG_TIMEOUT).await && lock(&worker.running).is_none());
+    assert!(worker.wait_until_idle(LONG_TIMEOUT).await && worker.running.lock().is_none());
     assert_eq!(running.await.unwrap(), 1);
 }
 
@@ -50,7 +50,7 @@ async fn io_worker_reports_a_hung_job_to_its_caller_and_fails_later_callers_imme
         matches!(&first, IoWorkerError::Hung { description, since } if description == "reading the share" && *since == start)
     );
     assert_eq!(start.elapsed().as_secs(), LONG_TIMEOUT.as_secs());
-    assert_eq!(lock(&worker.running).as_ref().map(|job| job.since), Some(start));
+    assert_eq!(worker.running.lock().as_ref().map(|job| job.since), Some(start));
 
     for _ in 0..1000 {
         let next = worker.run("another", LONG_TIMEOUT, || 2).await.unwrap_err();

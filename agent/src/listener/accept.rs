@@ -18,13 +18,35 @@ const LISTEN_BACKLOG: u32 = 4096;
 /// Delay after an accept error that may be a temporary shortage of resources.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Listens on `address` with a large backlog, because a client that finds the backlog full retries only after a second.
-pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+/// Binds `address` without listening, so that no client can connect yet.
+pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Connections of the previous agent may still be in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(LISTEN_BACKLOG)
+    Ok(socket)
+}
+
+/// Listens on `address` with a large backlog, because a client that finds the backlog full retries only after a second.
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    bind(address)?.listen(LISTEN_BACKLOG)
+}
+
+/// Waits for the next client of `listener`, and outlasts a shortage of resources. Cancel safe.
+#[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
+pub async fn next_client(listener: &TcpListener) -> (TcpStream, SocketAddr) {
+    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            // The client disconnected before it was accepted.
+            Err(err) if matches!(err.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset) => {}
+            Err(err) => {
+                tracing::warn!(listen = ?listener.local_addr().ok(), %err, "failed to accept a connection; retrying");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
 }
 
 /// A connection that a port has admitted.
@@ -34,12 +56,6 @@ pub struct AcceptedConnection {
     pub peer: SocketAddr,
     /// The record of its requests, without which it is evicted as if it were idle.
     pub activity: ConnActivity,
-}
-
-/// Returns whether an accept error means that the client disconnected before it was accepted.
-fn is_client_disconnect(err: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
-    matches!(err.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
 /// The open connections to a port and the tasks that serve them. Dropping this closes all connections.
@@ -63,7 +79,6 @@ impl ConnectionTasks {
     }
 
     /// Runs `serve` in a task for each new connection, and aborts the tasks that the limits evict.
-    #[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
     pub async fn accept<F>(
         &mut self,
         listener: &TcpListener,
@@ -78,20 +93,13 @@ impl ConnectionTasks {
 
         loop {
             tokio::select! {
-                accepted = listener.accept() => match accepted {
-                    Ok((stream, peer)) => {
-                        self.make_room(port).await;
-                        let activity = ConnActivity::new(Instant::now());
-                        let handle = self.tasks.spawn(serve(AcceptedConnection { stream, peer, activity: activity.clone() }));
-                        self.limiter.insert(handle.id(), peer.ip(), activity);
-                        self.handles.insert(handle.id(), handle);
-                    }
-                    Err(err) if is_client_disconnect(&err) => {}
-                    Err(err) => {
-                        tracing::warn!(port, %err, "failed to accept a connection; retrying");
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                    }
-                },
+                (stream, peer) = next_client(listener) => {
+                    self.make_room(port).await;
+                    let activity = ConnActivity::new(Instant::now());
+                    let handle = self.tasks.spawn(serve(AcceptedConnection { stream, peer, activity: activity.clone() }));
+                    self.limiter.insert(handle.id(), peer.ip(), activity);
+                    self.handles.insert(handle.id(), handle);
+                }
                 Some(finished) = self.tasks.join_next_with_id() => self.remove_finished(finished),
             }
         }

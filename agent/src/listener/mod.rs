@@ -9,7 +9,7 @@ mod relay;
 mod timeout;
 mod tls;
 
-pub use accept::{AcceptedConnection, ConnectionTasks, listen};
+pub use accept::{AcceptedConnection, ConnectionTasks, bind, listen, next_client};
 pub use conn_limit::{ConnActivity, ConnLimits, DESIRED_DESCRIPTOR_LIMIT, EvictionCounts, descriptor_limit};
 pub use http::serve_connection;
 pub use relay::{RelayTimeouts, relay};

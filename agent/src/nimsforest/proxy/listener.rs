@@ -10,9 +10,8 @@ use forest_basics::wait::Poller;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 
-use crate::listener::{RelayTimeouts, descriptor_limit, listen, relay};
+use crate::listener::{RelayTimeouts, descriptor_limit, listen, next_client, relay};
 use crate::node::ClientProxyTarget;
 
 /// Timeout for connecting to the engine.
@@ -25,8 +24,6 @@ pub(super) const RELAY_TIMEOUTS: RelayTimeouts = RelayTimeouts {
 };
 /// Interval between attempts to bind a port that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Delay after a failed accept, which usually means a temporary shortage of resources.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The error that a NATS server sends at its connection limit. Clients recognize it.
 const MAX_CONNECTIONS_ERROR: &[u8] = b"-ERR 'maximum connections exceeded'\r\n";
 
@@ -58,7 +55,6 @@ pub(super) struct ProxyListener {
 impl ProxyListener {
     /// Accepts clients and relays them to `target` indefinitely. Dropping the future closes the port and all
     /// connections.
-    #[expect(clippy::disallowed_methods, reason = "the delay backs off after a failed accept")]
     pub(super) async fn forward(&self, target: Option<ClientProxyTarget>) -> Infallible {
         let Some(target) = target else {
             self.error_tx.send_if_modified(|error| error.take().is_some());
@@ -71,26 +67,22 @@ impl ProxyListener {
 
         let mut connections = JoinSet::new();
         loop {
-            tokio::select! {
-                accepted = listener.accept() => match accepted {
-                    Ok((client, _)) if connections.len() >= self.limits.max_connections => reject_client(&client),
-                    Ok((client, from)) => {
-                        let timeouts = self.limits.timeouts;
-                        connections.spawn(async move {
-                            if let Err(err) = serve_client(client, target.address, timeouts).await {
-                                tracing::debug!(client = %from, %err, "proxied connection failed");
-                            }
-                        });
-                    }
-                    // The client disconnected before it was accepted.
-                    Err(err) if err.kind() == io::ErrorKind::ConnectionAborted => {}
-                    Err(err) => {
-                        tracing::warn!(listen = %self.listen, %err, "failed to accept a client; retrying");
-                        sleep(ACCEPT_RETRY_DELAY).await;
-                    }
-                },
-                Some(_) = connections.join_next() => {}
+            let (client, from) = tokio::select! {
+                accepted = next_client(&listener) => accepted,
+                Some(_) = connections.join_next() => continue,
+            };
+            if connections.len() >= self.limits.max_connections {
+                // If the write fails, the client just sees the connection close.
+                let _ = client.try_write(MAX_CONNECTIONS_ERROR);
+                continue;
             }
+
+            let timeouts = self.limits.timeouts;
+            connections.spawn(async move {
+                if let Err(err) = serve_client(client, target.address, timeouts).await {
+                    tracing::debug!(client = %from, %err, "proxied connection failed");
+                }
+            });
         }
     }
 
@@ -111,11 +103,6 @@ impl ProxyListener {
             poller.pause().await;
         }
     }
-}
-
-fn reject_client(client: &TcpStream) {
-    // If the write fails, the client just sees the connection close.
-    let _ = client.try_write(MAX_CONNECTIONS_ERROR);
 }
 
 async fn serve_client(client: TcpStream, engine: SocketAddr, timeouts: RelayTimeouts) -> io::Result<()> {

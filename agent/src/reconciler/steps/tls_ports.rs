@@ -15,7 +15,6 @@ use forest_basics::secret::Secret;
 use forest_core::spec::{NimsforestHttpPorts, PortSpec};
 use forest_core::streams::format_count;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::net::TcpSocket;
 
 use crate::application_ports::{ApplicationPortKind, ApplicationPorts};
 use crate::config::AgentSettings;
@@ -115,7 +114,7 @@ impl TlsPortsReconcileStep {
             return Err(Fault::new(Reason::FirewallDrifted, message));
         }
 
-        let Err(err) = try_bind(address) else { return Ok(()) };
+        let Err(err) = crate::listener::bind(address) else { return Ok(()) };
         let fault = tls_port_fault(format!("cannot listen on {address} for ports.{name}: {err}"));
         Err(match err.kind() {
             io::ErrorKind::AddrInUse => {
@@ -249,13 +248,6 @@ fn client_certificate(trusted: &TrustedForestState, network: &ObservedNetwork) -
     }
     let own = network.chain_and_key.clone();
     own.ok_or_else(|| tls_port_fault("the TLS ports open once the node has a certificate".to_owned()))
-}
-
-/// Binds `address` without listening, so that no client can connect, and releases it.
-fn try_bind(address: SocketAddr) -> io::Result<()> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)
 }
 
 fn describe_served(count: usize) -> String {

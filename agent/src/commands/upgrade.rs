@@ -19,6 +19,7 @@ use forest_core::output::UpgradeOutput;
 use forest_core::rpc::Upgrade;
 use forest_core::streams::ServerOperation;
 use forest_host::atomic_file;
+use forest_host::engine_dir::if_exists;
 use forest_shared_file::{SingleInstanceLock, SingleInstanceLockError};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -386,11 +387,10 @@ impl NodeBinariesUpgradeCommand<'_> {
         }
 
         let staged = self.stage_agent(download, &target).await?;
-        let result = match fs::remove_file(&backup) {
-            Err(err) if err.kind() != std::io::ErrorKind::NotFound => Err(err),
-            _ => fs::hard_link(&target, &backup).and_then(|()| fs::rename(&staged, &target)),
-        };
-        result.map_err(|err| file_error("replace", &target, &err))?;
+        if_exists(fs::remove_file(&backup))
+            .and_then(|_| fs::hard_link(&target, &backup))
+            .and_then(|()| fs::rename(&staged, &target))
+            .map_err(|err| file_error("replace", &target, &err))?;
         Ok(Some(target))
     }
 

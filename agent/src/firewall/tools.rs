@@ -10,6 +10,7 @@ use std::time::Duration;
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::engine_dir::if_exists;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt;
@@ -196,15 +197,11 @@ async fn run_with_input(mut command: Command, input: String) -> io::Result<std::
 }
 
 fn read_optional(path: &Path) -> Result<Option<String>, Fault> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(err) => {
-            let denied = err.kind() == io::ErrorKind::PermissionDenied;
-            let reason = if denied { Reason::FirewallNotPermitted } else { Reason::FirewallFailed };
-            Err(Fault::new(reason, format!("failed to read {}: {err}", path.display())))
-        }
-    }
+    if_exists(std::fs::read_to_string(path)).map_err(|err| {
+        let denied = err.kind() == io::ErrorKind::PermissionDenied;
+        let reason = if denied { Reason::FirewallNotPermitted } else { Reason::FirewallFailed };
+        Fault::new(reason, format!("failed to read {}: {err}", path.display()))
+    })
 }
 
 /// Returns the first non-empty line of `stderr`, without nft's location and `Error:` prefixes.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_host::engine_dir::remove_path;
+use forest_host::engine_dir::{if_exists, remove_path};
 use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
@@ -61,11 +61,9 @@ pub fn delete_credentials(settings: &AgentSettings) -> Result<(), Fault> {
         .chain([StateFileKind::EngineFiles.path(settings)]);
 
     for path in paths {
-        if let Err(err) = remove_path(&path)
-            && err.kind() != std::io::ErrorKind::NotFound
-        {
-            return Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())));
-        }
+        if_exists(remove_path(&path)).map_err(|err| {
+            Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display()))
+        })?;
     }
     Ok(())
 }

@@ -40,9 +40,8 @@ use crate::health::caller::HttpCaller;
 use crate::health::forest_cache::ForestHealthCache;
 use crate::health::forest_state::{forest_state, is_watching};
 use crate::health::metrics::render_metrics;
-use crate::health::prometheus;
 use crate::health::report_cache::HealthReportCache;
-use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, redact_peer_report};
+use crate::health::{HttpCallerTrustLevel, build_report, nats_metrics, prometheus, redact_peer_report};
 use crate::listener::{
     ConnLimits, ConnTimeouts, ConnectionTasks, EvictionCounts, TlsAcceptorCache, descriptor_limit, listen,
     serve_connection,

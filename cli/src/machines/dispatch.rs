@@ -24,8 +24,7 @@ use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::record::artifacts::is_safe_file_name;
-use crate::record::deployment;
-use crate::record::{ForestLifecycleStatus, ForestRecord};
+use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
 use crate::share::registry_client::RegistryClient;
 use crate::ui::CliCommandResult;
 

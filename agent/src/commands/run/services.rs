@@ -42,8 +42,7 @@ use crate::node::{
 use crate::reconciler::probe::binaries::publish_digests;
 use crate::reconciler::{ChildSupervisors, ReconcilerOutputs, event_log, probe};
 use crate::servers::engine::EngineProperties;
-use crate::share::{BuiltInShare, fetch_documents_from_peers};
-use crate::share::{ClusterRecordStore, ShareClient};
+use crate::share::{BuiltInShare, ClusterRecordStore, ShareClient, fetch_documents_from_peers};
 
 /// The parts of the node's state that services publish themselves.
 #[derive(Default)]

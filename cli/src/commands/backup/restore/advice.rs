@@ -13,8 +13,7 @@ use super::RestoreOperation;
 use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
-use crate::observe::backup::SkippedBackup;
-use crate::observe::backup::{BackupContentArgs, OpenedBackup, describe_choices};
+use crate::observe::backup::{BackupContentArgs, OpenedBackup, SkippedBackup, describe_choices};
 use crate::sanitize;
 use crate::ui::table::shorten;
 

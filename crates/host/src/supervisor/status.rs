@@ -31,9 +31,6 @@ pub struct ChildProcessStatus {
     /// The [digest](super::ChildCommand::digest) of the command that started the running process. It is unknown for an
     /// adopted process whose pid record was lost.
     pub command_digest: Option<Sha256>,
-    /// Whether the child process's running command is unknown or differs from the desired one. The next start uses the
-    /// desired command.
-    pub pending_change: bool,
     /// The last log lines, oldest first, sanitized and truncated.
     pub log_tail: Vec<String>,
     /// The last log lines at the time of the child process's most recent exit.

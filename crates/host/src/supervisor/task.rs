@@ -389,9 +389,6 @@ impl SupervisorTask {
 
     fn publish(&self, log: &ChildProcessLogSummary) {
         let running = self.running.as_ref();
-        let desired_digest = self.command.as_ref().map(ChildCommand::digest);
-        let changed =
-            |running: &RunningChild| desired_digest.is_some() && running.command_digest != desired_digest;
         let status = ChildProcessStatus {
             phase: self.phase(),
             restarts: self.state.restarts,
@@ -399,7 +396,6 @@ impl SupervisorTask {
             ignores_sigterm: self.state.ignores_sigterm,
             adopted: running.is_some_and(|running| running.adopted),
             command_digest: running.and_then(|running| running.command_digest.as_ref()?.parse().ok()),
-            pending_change: running.is_some_and(changed),
             log_tail: log.tail.clone(),
             run_log: log.run_log.clone(),
             log_flood: log.is_flooding,

@@ -45,7 +45,7 @@ async fn next_agent_adopts_the_child_of_a_killed_agent_and_resumes_its_log() {
     let initial_lines = status.log_tail.len();
     let has_new_lines = |status: &ChildProcessStatus| status.log_tail.len() >= (initial_lines + 5).min(20);
     let status = wait_for(&handle, "new log lines", has_new_lines).await;
-    assert!(!status.pending_change && status.command_digest.is_some(), "{status:?}");
+    assert_eq!(status.command_digest, Some(fixture.command().digest().parse().unwrap()));
     let numbers: Vec<u32> = status.log_tail.iter().map(|line| line[5..].parse().unwrap()).collect();
     assert!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "{numbers:?}");
     assert_eq!(fixture.group_leaders(), [pid]);
@@ -143,15 +143,20 @@ async fn deleted_log_directory_is_recreated_when_the_child_process_restarts() {
 
 #[tokio::test]
 async fn changed_command_line_takes_effect_only_at_the_next_start_of_the_child_process() {
-    let fixture = ChildProcessFixture::new(LONG_RUNNING_SCRIPT);
+    let fixture = ChildProcessFixture::new(COUNTING_SCRIPT);
     let handle = fixture.supervise();
     handle.set_desired(ChildProcessControlRequest::Run(fixture.command()));
     let pid = wait_until_running(&handle).await;
-    handle.set_desired(ChildProcessControlRequest::Run(fixture.command().args(["--new"])));
-    let status = wait_for(&handle, "the pending change", |status| status.pending_change).await;
+    let new_command = fixture.command().args(["--new"]);
+    let new_digest = Some(new_command.digest().parse().unwrap());
+    handle.set_desired(ChildProcessControlRequest::Run(new_command));
+    let old_tail = handle.status().borrow().log_tail.clone();
+    let status =
+        wait_for(&handle, "more output of the old command", |status| status.log_tail != old_tail).await;
     assert_eq!(status.pid(), Some(pid.unsigned_abs()));
     send_signal(pid, Signal::KILL);
-    let is_applied = |status: &ChildProcessStatus| status.restarts == 1 && !status.pending_change;
+    let is_applied =
+        |status: &ChildProcessStatus| status.restarts == 1 && status.command_digest == new_digest;
     let status = wait_for(&handle, "the new command to run", is_applied).await;
     let environ = read_environ(status.pid().unwrap()).await;
     assert!(environ.contains("FOREST_AGENT_CHILD=") && !environ.contains("CARGO"), "{environ}");

@@ -9,6 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::limits::SupervisorLimits;
 use super::request::{ChildProcessControlRequest, SupervisorMessage};
+use super::state_machine::SupervisorEvent;
 use super::status::ChildProcessStatus;
 use super::task::{SupervisorDeps, SupervisorTask};
 
@@ -39,12 +40,13 @@ impl ChildProcessSupervisorHandle {
 
     /// Reports the result of a health probe. A long healthy run resets the child process's failure history.
     pub fn report_health(&self, healthy: bool) {
-        let _ = self.inbox.send(SupervisorMessage::Healthy(healthy));
+        let event = if healthy { SupervisorEvent::Healthy } else { SupervisorEvent::Unhealthy };
+        let _ = self.inbox.send(SupervisorMessage::Event(event));
     }
 
     /// Ends the child process's restart backoff, because the cause of the failure is gone.
     pub fn retry_now(&self) {
-        let _ = self.inbox.send(SupervisorMessage::Retry);
+        let _ = self.inbox.send(SupervisorMessage::Event(SupervisorEvent::Retry));
     }
 
     /// Returns a receiver that is notified of every status change.

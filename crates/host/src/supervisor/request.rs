@@ -3,6 +3,7 @@
 use tokio::sync::oneshot;
 
 use super::command::ChildCommand;
+use super::state_machine::SupervisorEvent;
 
 /// What a supervisor should do with its child process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,8 +41,7 @@ pub enum ChildProcessControlRequest {
 
 pub(super) enum SupervisorMessage {
     SetDesired(ChildProcessControlRequest),
-    Healthy(bool),
-    Retry,
+    Event(SupervisorEvent),
     Shutdown(oneshot::Sender<()>),
     Detach(oneshot::Sender<()>),
 }

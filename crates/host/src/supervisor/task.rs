@@ -118,9 +118,7 @@ impl SupervisorTask {
             tokio::select! {
                 message = inbox.recv() => match message {
                     Some(SupervisorMessage::SetDesired(desired)) => self.set_desired(desired),
-                    Some(SupervisorMessage::Healthy(true)) => self.handle_event(SupervisorEvent::Healthy),
-                    Some(SupervisorMessage::Healthy(false)) => self.handle_event(SupervisorEvent::Unhealthy),
-                    Some(SupervisorMessage::Retry) => self.handle_event(SupervisorEvent::Retry),
+                    Some(SupervisorMessage::Event(event)) => self.handle_event(event),
                     Some(SupervisorMessage::Shutdown(done_tx)) => self.begin_shutdown(done_tx),
                     Some(SupervisorMessage::Detach(done_tx)) => break Some(done_tx),
                     None => break None,

@@ -79,18 +79,15 @@ impl ShareDir {
     /// # Errors
     /// Fails if that mount is no longer there or the directory cannot be opened.
     pub(super) fn open_mount(mountpoint: &Path, mount: &MountinfoEntry) -> Result<Self, ShareDirError> {
-        let fd = rustix::fs::openat(CWD, mountpoint, OPEN_DIR_FLAGS, Mode::empty())
-            .map_err(|source| io_error("open", mountpoint, source))?;
+        let dir = Self::open(mountpoint)?;
         // The mount id is local to the kernel, so this does not contact the share's server.
-        let stat =
-            rustix::fs::statx(&fd, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID)
-                .map_err(|source| io_error("find the mount of", mountpoint, source))?;
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+        let stat = rustix::fs::statx(&dir.fd, "", flags, StatxFlags::MNT_ID)
+            .map_err(|source| io_error("find the mount of", mountpoint, source))?;
         if stat.stx_mask & StatxFlags::MNT_ID.bits() == 0 || stat.stx_mnt_id != mount.id {
-            let path = mountpoint.to_owned();
-            return Err(ShareDirError::NotMounted { path });
+            return Err(ShareDirError::NotMounted { path: dir.path });
         }
-        let path = mountpoint.to_owned();
-        Ok(Self { fd, path })
+        Ok(dir)
     }
 
     /// Opens the local directory `path`. Creates it and its parents with mode 0700 if they are missing.
@@ -99,10 +96,13 @@ impl ShareDir {
     /// Fails if the directory cannot be created or opened.
     pub fn open_local(path: &Path) -> Result<Self, ShareDirError> {
         create(path)?;
+        Self::open(path)
+    }
+
+    fn open(path: &Path) -> Result<Self, ShareDirError> {
         let fd = rustix::fs::openat(CWD, path, OPEN_DIR_FLAGS, Mode::empty())
             .map_err(|source| io_error("open", path, source))?;
-        let path = path.to_owned();
-        Ok(Self { fd, path })
+        Ok(Self { fd, path: path.to_owned() })
     }
 
     /// Opens the subdirectory `relative` without leaving this directory or crossing a mount.

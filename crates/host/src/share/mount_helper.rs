@@ -54,14 +54,7 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
         Ok(MountHelperResponse::Mounted(description)) => Ok(description),
         Ok(MountHelperResponse::Failed { reason, message, advice, public }) => {
             let reason = reason.known().unwrap_or(Reason::ShareMountFailed);
-            Err(Fault {
-                reason,
-                message,
-                remedy_override: advice,
-                public_override: public,
-                needs_root: false,
-                damaged_file: None,
-            })
+            Err(Fault { remedy_override: advice, public_override: public, ..Fault::new(reason, message) })
         }
         Err(err) => Err(helper_fault(format!("invalid response: {err}"))),
     }

@@ -203,6 +203,7 @@ fn parse_record(record: &[u8]) -> Option<SnapshotMessage<'_>> {
 }
 
 /// Packs messages into block files.
+#[derive(Default)]
 pub(super) struct MessageBlockBuilder {
     stream: String,
     /// The number in the current block's file name.
@@ -216,14 +217,7 @@ pub(super) struct MessageBlockBuilder {
 
 impl MessageBlockBuilder {
     pub(super) fn new(stream: &str) -> Self {
-        Self {
-            stream: stream.to_owned(),
-            index: 0,
-            hasher: HighwayHasher::default(),
-            records: Vec::new(),
-            block_first_seq: 0,
-            last_seq: 0,
-        }
+        Self { stream: stream.to_owned(), ..Self::default() }
     }
 
     pub(super) async fn append(

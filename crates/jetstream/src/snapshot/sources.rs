@@ -8,11 +8,11 @@ use forest_basics::wait::Poller;
 use forest_core::nats::account::qualify_beside;
 use forest_core::nats::monitor::{StreamInfo, StreamOrigin, SubjectTransform};
 use futures::future::join_all;
-use sha2::{Digest as _, Sha256};
 
 use super::StreamBackupRecord;
 use super::record::{SourceProgress, SourcedMessage};
 use crate::client::NatsClient;
+use crate::system::peer_id;
 
 /// The header that names the origin of a sourced message.
 const SOURCE_HEADER: &str = "Nats-Stream-Source";
@@ -109,7 +109,8 @@ pub(super) fn find_source_header(headers: &[u8]) -> Option<&str> {
 /// filters and the destinations, separated by spaces.
 fn source_key(source: &StreamOrigin) -> String {
     let name = match source.external.as_ref().and_then(|external| external["api"].as_str()) {
-        Some(api) => format!("{}:{}", source.name, api_prefix_hash(api)),
+        // The server hashes the prefix of another account or domain as it does a server's name (`getHash` in its source).
+        Some(api) => format!("{}:{}", source.name, peer_id(api)),
         None => source.name.clone(),
     };
     if source.subject_transforms.is_empty() {
@@ -123,16 +124,6 @@ fn source_key(source: &StreamOrigin) -> String {
             .join("\x0c")
     };
     format!("{name} {} {}", join(|transform| &transform.src), join(|transform| &transform.dest))
-}
-
-/// Returns what the server appends to the name of an origin in another account or domain (`getHash` in its source).
-fn api_prefix_hash(api: &str) -> String {
-    let digit = |byte: &u8| match byte % 62 {
-        value @ 0..10 => b'0' + value,
-        value @ 10..36 => b'A' + value - 10,
-        value => b'a' + value - 36,
-    };
-    Sha256::digest(api)[..8].iter().map(digit).map(char::from).collect()
 }
 
 /// Parses `ORIGIN SEQUENCE [FILTERS DESTINATIONS [SUBJECT [IDENTITY]]]` into the source's key and the message.

@@ -60,6 +60,17 @@ impl NatsClient {
         }
     }
 
+    /// Returns the message of `stream` that `request` selects, as the API encodes it, or `None` if there is none.
+    ///
+    /// # Errors
+    /// Fails if the request is refused or times out.
+    pub async fn find_message(&self, stream: &str, request: &Value) -> NatsResult<Option<Value>> {
+        match self.stream_request("STREAM.MSG.GET", stream, None, request).await {
+            Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => Ok(None),
+            response => Ok(Some(response?["message"].take())),
+        }
+    }
+
     /// Returns the leader's report on a `consumer` of `stream`.
     ///
     /// # Errors

@@ -33,9 +33,9 @@ struct StoredSession {
 }
 
 impl StoredSession {
-    /// Decodes a `response` to `STREAM.MSG.GET`.
-    fn decode(response: &Value) -> Option<Self> {
-        let data = BASE64_STANDARD.decode(response["message"]["data"].as_str()?).ok()?;
+    /// Decodes a `message` from [`NatsClient::find_message`].
+    fn decode(message: &Value) -> Option<Self> {
+        let data = BASE64_STANDARD.decode(message["data"].as_str()?).ok()?;
         serde_json::from_slice(&data).ok()
     }
 }
@@ -57,14 +57,12 @@ impl NatsClient {
         let request = json!({"last_by_subj": format!("$MQTT.sess.{hash}")});
 
         let sessions = qualify_beside(stream, SESSION_STREAM);
-        let session = match self.stream_request("STREAM.MSG.GET", &sessions, None, &request).await {
-            Ok(response) => StoredSession::decode(&response),
-            Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => None,
+        let message = match self.find_message(&sessions, &request).await {
             Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => None,
-            Err(err) => return Err(err),
+            result => result?,
         };
 
-        Ok(match session {
+        Ok(match message.as_ref().and_then(StoredSession::decode) {
             Some(StoredSession { clean: true }) => MqttSessionKind::Clean,
             Some(StoredSession { clean: false }) => MqttSessionKind::Persistent,
             None => MqttSessionKind::Unknown,

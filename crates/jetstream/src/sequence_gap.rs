@@ -245,12 +245,8 @@ impl TargetStream<'_> {
             return Err(err);
         }
 
-        let query = json!({"last_by_subj": subject});
-        match self.nats.jetstream_request(&format!("STREAM.MSG.GET.{}", self.name), &query).await {
-            Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => Ok(()),
-            Err(err) => Err(err),
-            Ok(_) => self.require(false, "a purge has left messages behind"),
-        }
+        let remaining = self.nats.find_message(self.name, &json!({"last_by_subj": subject})).await?;
+        self.require(remaining.is_none(), "a purge has left messages behind")
     }
 
     fn require(&self, condition: bool, problem: &str) -> NatsResult<()> {

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde_json::json;
 
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
+use crate::error::{NatsResult, NatsServerRequestError};
 
 /// Returns the lowest sequence from which `stream` has only messages after `time`. It is beyond the last sequence of
 /// `contents` if that message is not newer.
@@ -34,12 +34,9 @@ pub(crate) async fn find_start_after(
 /// Returns when the first message from `seq` on was stored, or `None` if there is none.
 async fn read_next_time(nats: &NatsClient, stream: &str, seq: u64) -> NatsResult<Option<Timestamp>> {
     let request = json!({"seq": seq, "next_by_subj": ">"});
-    let response = match nats.stream_request("STREAM.MSG.GET", stream, None, &request).await {
-        Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => return Ok(None),
-        response => response?,
-    };
+    let Some(message) = nats.find_message(stream, &request).await? else { return Ok(None) };
 
-    match response["message"]["time"].as_str().unwrap_or_default().parse::<Timestamp>() {
+    match message["time"].as_str().unwrap_or_default().parse::<Timestamp>() {
         Ok(time) => Ok(Some(time)),
         Err(err) => Err(NatsServerRequestError::new(
             format!("$JS.API.STREAM.MSG.GET.{stream}"),

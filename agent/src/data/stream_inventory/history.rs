@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use forest_core::signed_document::AcknowledgedLoss;
 use forest_core::streams::{StreamHistory, StreamHistoryEvidence, StreamInventory};
-use forest_jetstream::error::NatsApiErrorKind;
 use jiff::Timestamp;
 use serde_json::json;
 use tokio::time::timeout;
@@ -66,12 +65,8 @@ impl StreamInventoryGatherer {
         let read = async {
             let Ok(nats) = self.context.connect().await else { return };
             for (stream, seq) in messages {
-                let time =
-                    match nats.stream_request("STREAM.MSG.GET", stream, None, &json!({"seq": seq})).await {
-                        Ok(reply) => reply["message"]["time"].as_str().and_then(|time| time.parse().ok()),
-                        Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => None,
-                        Err(_) => continue,
-                    };
+                let Ok(message) = nats.find_message(stream, &json!({"seq": seq})).await else { continue };
+                let time = message.and_then(|message| message["time"].as_str()?.parse().ok());
                 times.insert(stream.to_owned(), time);
             }
         };

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::plan::StreamStep;
 use crate::api::API_REQUEST_TIMEOUT;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsResult};
+use crate::error::NatsResult;
 
 /// Maximum wait for the mirror. One resumed within 16 seconds after an outage of its origin.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,10 +55,7 @@ pub(super) async fn await_equality(
 
         // The origin's first message shows on which subjects it has been receiving, and whether it is the copied stream.
         let request = json!({"seq": state.first_seq.max(1), "next_by_subj": ">"});
-        let copy = match nats.stream_request("STREAM.MSG.GET", &step.stream, None, &request).await {
-            Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => json!({}),
-            response => response?["message"].take(),
-        };
+        let copy = nats.find_message(&step.stream, &request).await?.unwrap_or_default();
 
         let used =
             Vec::from_iter(step.config.subjects.iter().map(String::as_str).chain(copy["subject"].as_str()));

@@ -184,16 +184,10 @@ impl StreamVerifier<'_> {
         let poller = Poller::new(STALL_TIMEOUT, POLL_INTERVAL);
         loop {
             self.lead_from(stream, holder).await?;
-            match hedge_request(|| self.nats.stream_request("STREAM.MSG.GET", &stream.name, None, &request))
-                .await
-            {
-                Ok(mut response) => {
-                    return Ok(self.nats.parse_response("STREAM.MSG.GET", response["message"].take())?);
-                }
-                Err(err) if err.is(NatsApiErrorKind::MessageNotFound) && self.leads(stream, holder).await => {
-                    return Ok(None);
-                }
-                Err(_) => {}
+            match hedge_request(|| self.nats.find_message(&stream.name, &request)).await {
+                Ok(Some(message)) => return Ok(self.nats.parse_response("STREAM.MSG.GET", message)?),
+                Ok(None) if self.leads(stream, holder).await => return Ok(None),
+                Ok(None) | Err(_) => {}
             }
 
             poller

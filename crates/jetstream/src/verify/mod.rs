@@ -243,14 +243,8 @@ impl StreamVerifier<'_> {
     }
 
     async fn verify(&mut self, name: &str) -> StreamVerification {
-        let mut result = StreamVerification {
-            name: name.to_owned(),
-            outcome: VerificationOutcome::Identical,
-            detail: None,
-            replicas: Vec::new(),
-        };
-
-        let coverage = match self.examine(name, &mut result.replicas).await {
+        let mut replicas = Vec::new();
+        let coverage = match self.examine(name, &mut replicas).await {
             Ok(coverage) => coverage,
             Err(StreamVerifyError::Request(err)) if err.is(NatsApiErrorKind::StreamNotFound) => {
                 Coverage::Skipped(StreamVerifyError::Deleted.to_string())
@@ -259,21 +253,15 @@ impl StreamVerifier<'_> {
             Err(err) => Coverage::Failed(err.to_string()),
         };
 
-        match coverage {
-            Coverage::Complete => {}
-            Coverage::Skipped(detail) => {
-                result.outcome = VerificationOutcome::Skipped;
-                result.detail = Some(detail);
-            }
-            Coverage::Failed(detail) => {
-                result.outcome = VerificationOutcome::Failed;
-                result.detail = Some(detail);
-            }
+        let (mut outcome, detail) = match coverage {
+            Coverage::Complete => (VerificationOutcome::Identical, None),
+            Coverage::Skipped(detail) => (VerificationOutcome::Skipped, Some(detail)),
+            Coverage::Failed(detail) => (VerificationOutcome::Failed, Some(detail)),
+        };
+        if has_damage(&replicas) {
+            outcome = VerificationOutcome::Diverged;
         }
-        if has_damage(&result.replicas) {
-            result.outcome = VerificationOutcome::Diverged;
-        }
-        result
+        StreamVerification { name: name.to_owned(), outcome, detail, replicas }
     }
 
     /// Compares as much of the stream as possible and stores the findings in `replicas`.

@@ -413,8 +413,7 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let group = inputs.observed.cluster.view.meta_group.as_ref()?;
     let own_id = inputs.settings.node.as_str();
-    let is_member = group.members.iter().any(|member| member.name == own_id)
-        && !inputs.observed.cluster.view.is_unannounced;
+    let is_member = group.has_member(own_id) && !inputs.observed.cluster.view.is_unannounced;
     // Only a generated configuration guarantees that the server is named after the node.
     if !EngineProperties::of(inputs.settings).reads_generated_config || is_member {
         return None;

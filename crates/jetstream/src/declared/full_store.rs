@@ -145,6 +145,5 @@ fn size_limit(config: &StreamConfig) -> Option<u64> {
 
 /// Returns a node on which the store that holds a replica of the stream `name` is full.
 fn find_full_replica<'a>(inventory: &'a StreamInventory, name: &str) -> Option<&'a str> {
-    let stream = inventory.streams.iter().find(|stream| stream.name == name)?;
-    inventory.full_replicas_of(stream).into_iter().next()
+    inventory.full_replicas_of(inventory.stream(name)?).into_iter().next()
 }

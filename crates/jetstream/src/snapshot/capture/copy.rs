@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use forest_basics::wait::Poller;
 use forest_core::backup::{MessageRange, SnapshotFileKind};
 use forest_core::nats::monitor::StreamState;
-use forest_core::streams::StreamContents;
 use forest_core::streams::restore::TransferStage;
+use forest_core::streams::{StreamContents, StreamMessageTimes};
 use jiff::Timestamp;
 
 use super::consumers::ConsumerPositionTracker;
@@ -133,7 +133,7 @@ pub(super) async fn copy_stream(
         method,
         ranges: plan.ranges,
         copied: StreamContents::default(),
-        last_time_nanos: 0,
+        last_copied_at: None,
         copies_blocks,
         scan: MessageScan::default(),
         subjects: if overwrites_subjects(live.config()) && !copies_blocks {
@@ -165,7 +165,7 @@ struct StreamCopy<'a> {
     ranges: Option<CapturedRanges>,
     /// The messages that have been read, and in the end all that the snapshot has.
     copied: StreamContents,
-    last_time_nanos: i64,
+    last_copied_at: Option<Timestamp>,
     /// Whether message blocks are copied, which include deleted messages.
     copies_blocks: bool,
     scan: MessageScan,
@@ -430,7 +430,7 @@ impl StreamCopy<'_> {
         self.copied.messages += 1;
         self.copied.bytes += bytes as u64;
         self.copied.last_seq = message.seq;
-        self.last_time_nanos = message.time_nanos;
+        self.last_copied_at = single.last_message_at;
 
         self.record.ttl_headers.observe(message);
         let source_header =
@@ -452,12 +452,12 @@ impl StreamCopy<'_> {
 
     /// Records `state` as the one at which the copy starts.
     fn record_start(&mut self, state: StreamState) {
-        let StreamState { messages, bytes, first_seq, last_seq, first_ts, last_ts } = state;
-        self.record.contents = StreamContents { messages, bytes, first_seq, last_seq };
-        self.record.first_message_at = first_ts.filter(is_known_time);
-        self.record.last_message_at = last_ts.filter(is_known_time);
+        let times = StreamMessageTimes::from(state);
+        self.record.contents = state.into();
+        self.record.first_message_at = times.first;
+        self.record.last_message_at = times.last;
         self.record.consumers =
-            self.consumers.iter().map(|consumer| consumer.to_record(None, last_seq)).collect();
+            self.consumers.iter().map(|consumer| consumer.to_record(None, state.last_seq)).collect();
     }
 
     /// Reads the stream again after the copy.
@@ -473,8 +473,7 @@ impl StreamCopy<'_> {
     /// Records what the messages have shown. `exact_states` has the consumer states that the snapshot included.
     fn record_end(&mut self, end: &LiveStream, mut exact_states: BTreeMap<String, StoredConsumerState>) {
         let record = &mut self.record;
-        let last_copied_at =
-            Timestamp::from_nanosecond(self.last_time_nanos.into()).ok().filter(is_known_time);
+        let last_copied_at = self.last_copied_at.filter(|time| *time > Timestamp::UNIX_EPOCH);
         record.last_message_at = record.last_message_at.max(last_copied_at);
         if record.contents.messages > 0 {
             record.first_message_at = record.first_message_at.or(last_copied_at);
@@ -550,9 +549,4 @@ fn invalid_subject_error(description: &str) -> SnapshotError {
 /// Returns how many messages were removed from a stream between two of its states.
 fn count_removed(start: StreamContents, end: &StreamState) -> u64 {
     (start.messages + end.last_seq.saturating_sub(start.last_seq)).saturating_sub(end.messages)
-}
-
-/// The server reports an unknown time as the year 1 or as the Unix epoch.
-fn is_known_time(time: &Timestamp) -> bool {
-    *time > Timestamp::UNIX_EPOCH
 }

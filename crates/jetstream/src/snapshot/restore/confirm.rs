@@ -171,7 +171,7 @@ fn find_shortfall(record: &StreamBackupRecord, stream: &InventoryStream) -> Opti
 
     record.consumers.iter().filter(|consumer| !is_managed_by_server(consumer)).find_map(|expected| {
         // Its existence has been confirmed, so a consumer that is absent now has expired or been deleted.
-        let consumer = stream.consumers.iter().find(|consumer| consumer.name == expected.name)?;
+        let consumer = stream.consumer(&expected.name)?;
         let desired = expected.config.num_replicas;
         let is_scaling = desired > 0 && consumer.replication.replicas.len() != desired;
         if is_scaling || consumer.replication.availability != DataAvailability::Available {

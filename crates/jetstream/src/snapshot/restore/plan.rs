@@ -236,8 +236,7 @@ impl BackupRestorePlanner<'_> {
     /// that name may be it, except for one that is itself such a copy.
     fn readers_of(&self, record: &StreamBackupRecord) -> Vec<&str> {
         let name = unqualified(&record.name);
-        let is_copy =
-            record.config.sources.iter().chain(&record.config.mirror).any(|origin| origin.name == name);
+        let is_copy = record.config.origins().any(|origin| origin.name == name);
         let external = self.destination.inventory.streams.iter().filter(|other| {
             let mut origins = other.settings.iter().flat_map(|settings| &settings.external_origins);
             !is_copy

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::backend::{
@@ -210,18 +210,14 @@ impl HeldRegistryWriteLease<'_> {
 
 /// Records that this process has abandoned the registry lease `nonce`, which may still exist on the share.
 pub(super) fn mark_abandoned(nonce: String) {
-    let mut nonces = abandoned_nonces();
+    let mut nonces = ABANDONED_NONCES.lock();
     nonces.truncate(MAX_ABANDONED_NONCES - 1);
     nonces.push_front(nonce);
 }
 
 /// Returns whether the lease id `nonce` belongs to a finished registry update of this process.
 pub(super) fn is_abandoned(nonce: &str) -> bool {
-    abandoned_nonces().iter().any(|abandoned| abandoned == nonce)
-}
-
-fn abandoned_nonces() -> MutexGuard<'static, VecDeque<String>> {
-    ABANDONED_NONCES.lock()
+    ABANDONED_NONCES.lock().iter().any(|abandoned| abandoned == nonce)
 }
 
 /// Removes the files of `nonce` from the active registry lease, the nonce file last, and removes the directory if it is

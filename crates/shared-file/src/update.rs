@@ -377,10 +377,7 @@ impl<D: SharedFile, E: std::error::Error + 'static> UpdateInProgress<'_, D, E> {
             return Ok(AttemptOutcome::Corrupt(cause, torn_read));
         };
 
-        if age >= stale_after {
-            return self.restore(lease, &copy, &content, base);
-        }
-        if is_missing && self.was_replace_interrupted()? {
+        if age >= stale_after || (is_missing && self.was_replace_interrupted()?) {
             return self.restore(lease, &copy, &content, base);
         }
         Ok(AttemptOutcome::Corrupt(cause, stale_after))

@@ -25,16 +25,12 @@ use crate::snapshot::record::ConsumerBackupRecord;
 /// Maximum number of deliveries for which the start of a consumer is searched. Each takes eight bytes.
 const MAX_TRACED_DELIVERIES: u64 = 100_000;
 
-/// The consumers of a stream that a backup has to consider. Both lists are sorted by name.
-#[derive(Default)]
-pub(super) struct LastingConsumers {
-    pub(super) consumers: Vec<ConsumerInfo>,
-    /// The names of those that exist but do not respond. Nothing shows whether they are durable.
-    pub(super) unavailable: Vec<String>,
-}
-
-/// Returns the consumers that are meant to outlive their clients.
-pub(super) async fn list_lasting_consumers(nats: &NatsClient, stream: &str) -> NatsResult<LastingConsumers> {
+/// Returns the consumers that are meant to outlive their clients, and the names of those that exist but do not
+/// respond. Nothing shows whether the latter are durable. Both lists are sorted by name.
+pub(super) async fn list_lasting_consumers(
+    nats: &NatsClient,
+    stream: &str,
+) -> NatsResult<(Vec<ConsumerInfo>, Vec<String>)> {
     let names = list_names(nats, stream).await?;
     let requests = futures::stream::iter(&names).map(|name| read_if_lasting(nats, stream, name));
     let results: Vec<_> = requests.buffered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
@@ -53,7 +49,7 @@ pub(super) async fn list_lasting_consumers(nats: &NatsClient, stream: &str) -> N
         let remaining = list_names(nats, stream).await?;
         unavailable.retain(|name| remaining.contains(name));
     }
-    Ok(LastingConsumers { consumers, unavailable })
+    Ok((consumers, unavailable))
 }
 
 async fn list_names(nats: &NatsClient, stream: &str) -> NatsResult<Vec<String>> {

@@ -218,18 +218,12 @@ impl LiveStream {
         let version = info.config.metadata.get("_nats.ver").and_then(|version| version.parse().ok());
         let leader_version =
             version.ok_or_else(|| nats.request_error(&subject, "the response has no server version"))?;
-        let lasting = if with_consumers {
+        let (consumers, unavailable_consumers) = if with_consumers {
             consumers::list_lasting_consumers(nats, name).await?
         } else {
-            consumers::LastingConsumers::default()
+            (Vec::new(), Vec::new())
         };
-        Ok(Some(Self {
-            name: name.to_owned(),
-            info,
-            leader_version,
-            consumers: lasting.consumers,
-            unavailable_consumers: lasting.unavailable,
-        }))
+        Ok(Some(Self { name: name.to_owned(), info, leader_version, consumers, unavailable_consumers }))
     }
 
     /// Reads the stream until it and its consumers respond, or the time is up.

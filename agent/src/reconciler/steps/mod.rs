@@ -122,39 +122,27 @@ pub fn build_steps(
     let tunnel = tunnel::TunnelReconcileStep::new(Arc::clone(settings), TunnelSystem::new(tools));
 
     let forest = settings.forest.clone();
-    let node = settings.node.clone();
+    let node_info = NodeInfoFileReconcileStep::new(settings.node_info.clone(), forest, settings.node.clone());
+    let registry = RegistryEntryReconcileStep { share_client: share_client.clone(), cache: registry_cache };
+    let certificates = certificates::CertificatesReconcileStep::new(Arc::clone(settings));
+    let tls_ports = tls_ports::TlsPortsReconcileStep::new(Arc::clone(settings), ports);
     let steps: OrderedSteps = vec![
         (ReconcileStepName::Address, Arc::new(address)),
         (ReconcileStepName::Share, Arc::new(ShareDirectory::new(&share_client, share_socket))),
-        (
-            ReconcileStepName::NodeInfo,
-            Arc::new(NodeInfoFileReconcileStep::new(settings.node_info.clone(), forest, node)),
-        ),
+        (ReconcileStepName::NodeInfo, Arc::new(node_info)),
         (ReconcileStepName::DataDir, Arc::new(DataDirReconcileStep::new(settings))),
         (ReconcileStepName::Binaries, Arc::new(binaries)),
         (ReconcileStepName::Document, Arc::new(SignedDocumentStore::new(share_client.clone()))),
         (ReconcileStepName::ClusterRecord, Arc::new(ClusterRecordStore::new(share_client.clone()))),
-        (
-            ReconcileStepName::Registry,
-            Arc::new(RegistryEntryReconcileStep {
-                share_client: share_client.clone(),
-                cache: registry_cache,
-            }),
-        ),
+        (ReconcileStepName::Registry, Arc::new(registry)),
         (ReconcileStepName::Firewall, Arc::new(firewall)),
         (ReconcileStepName::Tunnel, Arc::new(tunnel)),
-        (
-            ReconcileStepName::Certificates,
-            Arc::new(certificates::CertificatesReconcileStep::new(Arc::clone(settings))),
-        ),
+        (ReconcileStepName::Certificates, Arc::new(certificates)),
         (ReconcileStepName::Leave, Arc::new(leave)),
         (ReconcileStepName::Witness, Arc::new(witness)),
         (ReconcileStepName::Engine, Arc::new(engine)),
         (ReconcileStepName::Ingress, Arc::new(ingress)),
-        (
-            ReconcileStepName::TlsPorts,
-            Arc::new(tls_ports::TlsPortsReconcileStep::new(Arc::clone(settings), ports)),
-        ),
+        (ReconcileStepName::TlsPorts, Arc::new(tls_ports)),
     ];
     (steps, share_client)
 }

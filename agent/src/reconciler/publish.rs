@@ -27,7 +27,6 @@ use crate::node::{
 };
 use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
 use crate::reconciler::events::{NodeEvent, NodeEventDetector, NodeEventInputs};
-use crate::reconciler::state_machine::ReconcileStepState;
 use crate::reconciler::systemd;
 use crate::servers::engine::EngineProperties;
 
@@ -247,12 +246,7 @@ fn nimsforest_events(inputs: &HealthCheckInputs<'_>) -> Option<NimsforestEventsR
     }
 
     // A server keeps its mapping until its step has reloaded it.
-    let is_in_sync = |step| {
-        inputs
-            .machine
-            .record(step)
-            .is_some_and(|record| matches!(record.state, ReconcileStepState::InSync(_)))
-    };
+    let is_in_sync = |step| inputs.machine.is_in_sync(step);
     let steps = [ReconcileStepName::Engine, ReconcileStepName::Witness, ReconcileStepName::Ingress];
     let uses_holding_stream = !inputs.observed.share.queues_events() || !steps.into_iter().all(is_in_sync);
 

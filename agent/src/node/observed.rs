@@ -86,6 +86,12 @@ impl ObservedClusterMember {
         self.addresses.as_ref().map(|addresses| addresses.address)
     }
 
+    /// Returns the pid of the engine, if that process has responded to the probe.
+    #[must_use]
+    pub fn responding_engine_pid(&self) -> Option<u32> {
+        self.engine.pid().filter(|pid| self.cluster.view.responding_pid == Some(*pid))
+    }
+
     /// Returns the endpoint for system account requests, which is normally the engine. If that has no system user,
     /// the node uses the local witness or the standby server. Returns `None` if neither is available or there is no
     /// cluster record yet.

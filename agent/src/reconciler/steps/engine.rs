@@ -177,8 +177,7 @@ impl ReconcileStep for EngineReconcileStep {
             Err(fault) => (Err(fault), Vec::new(), None),
         };
 
-        let is_responding =
-            observed.engine.pid().is_some() && observed.cluster.view.responding_pid == observed.engine.pid();
+        let is_responding = observed.responding_engine_pid().is_some();
         let is_config_loaded = is_responding && matches!(result, Ok(ReconcileStepSyncStatus::InSync(_)));
         // Report changed store options last, so that they do not hold up a reload.
         if is_config_loaded && let Err(fault) = self.require_current_options(store, &observed).await {

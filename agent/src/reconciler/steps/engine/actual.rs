@@ -58,7 +58,7 @@ impl EngineReconcileStep {
     ) -> Result<EngineReconcileInputs<'a>, Fault> {
         let view = &observed.cluster.view;
         let settings = &*self.settings;
-        let responding_pid = observed.engine.pid().filter(|pid| view.responding_pid == Some(*pid));
+        let responding_pid = observed.responding_engine_pid();
         let runs_server = observed.engine.runs_generated_config(settings);
         Ok(EngineReconcileInputs {
             now: Instant::now(),

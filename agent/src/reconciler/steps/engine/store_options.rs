@@ -29,7 +29,7 @@ impl RunningEngineStore {
     /// Returns `None` if the engine has not reported yet, or if it does not read the agent's configuration.
     pub(super) fn observe(settings: &AgentSettings, observed: &ObservedClusterMember) -> Option<Self> {
         let view = &observed.cluster.view;
-        let pid = observed.engine.pid().filter(|pid| view.responding_pid == Some(*pid))?;
+        let pid = observed.responding_engine_pid()?;
         if !observed.engine.runs_generated_config(settings) {
             return None;
         }

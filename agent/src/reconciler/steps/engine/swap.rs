@@ -115,9 +115,8 @@ impl EngineReconcileStep {
             return None;
         }
 
-        let view = &observed.cluster.view;
-        let is_responding = view.responding_pid.is_some() && view.responding_pid == observed.engine.pid();
-        let is_jetstream_ready = is_responding && view.reported_leader.is_some();
+        let is_responding = observed.responding_engine_pid().is_some();
+        let is_jetstream_ready = is_responding && observed.cluster.view.reported_leader.is_some();
         Some(NimsforestStandbySwitchInputs {
             pid: observed.engine.pid(),
             is_jetstream_ready,

@@ -44,11 +44,9 @@ impl EngineHealthProber {
     /// Creates a probe with a timeout of `request_timeout` per request. A full probe takes at most about five times
     /// that.
     pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
-        let monitor = MonitoringClient::new(request_timeout)?;
-        let nats_client = CachedNatsClient::default();
         Ok(Self {
-            monitor,
-            nats_client,
+            monitor: MonitoringClient::new(request_timeout)?,
+            nats_client: CachedNatsClient::default(),
             client_address: None,
             pid: None,
             discovered_port: None,

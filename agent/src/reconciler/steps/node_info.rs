@@ -8,7 +8,7 @@ use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
 use forest_core::node_files::node_info::{self, NodeInfoFileError};
-use forest_host::atomic_file::{create_parent_dirs, write_atomic};
+use forest_host::atomic_file::{FileError, create_parent_dirs, write_atomic};
 
 use crate::host::blocking::{ensure_dir_creatable, run_blocking};
 use crate::node::ObservedNodeState;
@@ -76,10 +76,9 @@ impl NodeInfoFileReconcileStep {
             return Ok("node-info.json is up to date".to_owned());
         };
 
-        create_parent_dirs(&self.path)
-            .map_err(|err| Fault::new(Reason::NodeInfoWrite, format_chain(&err)))?;
-        write_atomic(&self.path, text.as_bytes(), 0o644)
-            .map_err(|err| Fault::new(Reason::NodeInfoWrite, format_chain(&err)))?;
+        let to_fault = |err: FileError| Fault::new(Reason::NodeInfoWrite, format_chain(&err));
+        create_parent_dirs(&self.path).map_err(to_fault)?;
+        write_atomic(&self.path, text.as_bytes(), 0o644).map_err(to_fault)?;
 
         let path = self.path.display();
         match parse_error {

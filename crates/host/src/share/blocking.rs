@@ -68,10 +68,9 @@ pub(super) fn mount(
         }
     }
 
-    mounter.create_mountpoint(mountpoint).map_err(|err| {
-        let message = format_chain(&err);
-        Fault::new(Reason::ShareMountFailed, message)
-    })?;
+    mounter
+        .create_mountpoint(mountpoint)
+        .map_err(|err| Fault::new(Reason::ShareMountFailed, format_chain(&err)))?;
     match mounter.mount(request) {
         // `forest-agent remount` wakes the agent when it detaches the share, so both may mount it at the same time.
         Err(Errno::BUSY) if current_mount(mounter, mountpoint)?.is_some() => return Ok(()),

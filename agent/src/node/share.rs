@@ -173,16 +173,9 @@ impl ObservedShare {
     /// Returns the operator's options for this node's servers. Blocks, but writes nothing.
     pub(crate) fn server_options(&self, settings: &AgentSettings) -> Result<NodeServerOptions, Fault> {
         // No server of a cluster starts before the cluster record has been read.
-        self.trusted.as_ref().map_or_else(
-            || Ok(NodeServerOptions::default()),
-            |read| {
-                NodeServerOptions::resolve(settings, &read.server_config, &read.env).map(|options| {
-                    options
-                        .with_accounts(read.accounts.clone())
-                        .with_event_queue(settings, self.queues_events())
-                })
-            },
-        )
+        let Some(read) = &self.trusted else { return Ok(NodeServerOptions::default()) };
+        let options = NodeServerOptions::resolve(settings, &read.server_config, &read.env)?;
+        Ok(options.with_accounts(read.accounts.clone()).with_event_queue(settings, self.queues_events()))
     }
 
     /// Returns the files with which NimsForest is to start.

@@ -97,13 +97,12 @@ pub async fn list_backup_candidates(
     let infos: BTreeMap<String, StreamInfo> =
         requests.buffer_unordered(MAX_CONCURRENT_INFO_REQUESTS).collect().await;
 
-    let facts = infos.iter().map(|(name, info)| {
-        (
-            name.clone(),
-            StreamBackupRecord { name: name.clone(), config: info.config.clone(), ..Default::default() },
-        )
-    });
-    let facts: BTreeMap<_, _> = facts.collect();
+    let mut facts = BTreeMap::new();
+    for (name, info) in &infos {
+        let record =
+            StreamBackupRecord { name: name.clone(), config: info.config.clone(), ..Default::default() };
+        facts.insert(name.clone(), record);
+    }
     // A stream that did not respond may turn out to read from any other.
     let (unknown, known): (Vec<_>, Vec<_>) =
         order_origins_first(&facts).into_iter().rev().partition(|(_, record)| record.config.name.is_empty());

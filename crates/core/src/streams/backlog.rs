@@ -232,50 +232,31 @@ impl BacklogTracker {
     pub fn stuck(&self) -> Vec<StuckBacklog> {
         let mut stuck = Vec::new();
         for (stream, backlogs) in &self.streams {
+            let mut add = |reason, reader, messages, waited| {
+                stuck.push(StuckBacklog { reason, stream: stream.clone(), reader, messages, waited });
+            };
+
             for (name, backlog) in &backlogs.consumers {
                 let Some(reason) = backlog.reason(stream) else { continue };
-                stuck.push(StuckBacklog {
-                    reason,
-                    stream: stream.clone(),
-                    reader: BacklogReader::Consumer(name.clone()),
-                    messages: backlog.messages,
-                    waited: backlog.waited,
-                });
+                add(reason, BacklogReader::Consumer(name.clone()), backlog.messages, backlog.waited);
             }
 
             if let Some(backlog) = &backlogs.unattended
                 && backlog.is_overdue
             {
-                stuck.push(StuckBacklog {
-                    reason: Reason::ConsumerStuck,
-                    stream: stream.clone(),
-                    reader: BacklogReader::MissingConsumer,
-                    messages: backlog.messages,
-                    waited: backlog.waited,
-                });
+                add(Reason::ConsumerStuck, BacklogReader::MissingConsumer, backlog.messages, backlog.waited);
             }
 
             if let Some(backlog) = &backlogs.failed
                 && backlog.waited >= FAILED_JOBS_GRACE_PERIOD
             {
-                stuck.push(StuckBacklog {
-                    reason: Reason::JobsFailed,
-                    stream: stream.clone(),
-                    reader: BacklogReader::Operator,
-                    messages: backlog.messages,
-                    waited: backlog.waited,
-                });
+                add(Reason::JobsFailed, BacklogReader::Operator, backlog.messages, backlog.waited);
             }
 
             let overdue = backlogs.origins.iter().find(|(_, backlog)| backlog.waited >= DEFAULT_STUCK_AFTER);
             if let Some((origin, backlog)) = overdue {
-                stuck.push(StuckBacklog {
-                    reason: Reason::StreamCopyStuck,
-                    stream: stream.clone(),
-                    reader: BacklogReader::Copy { origin: origin.clone() },
-                    messages: backlog.messages,
-                    waited: backlog.waited,
-                });
+                let reader = BacklogReader::Copy { origin: origin.clone() };
+                add(Reason::StreamCopyStuck, reader, backlog.messages, backlog.waited);
             }
         }
         stuck

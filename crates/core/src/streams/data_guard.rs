@@ -64,14 +64,11 @@ impl DataGuard {
             }
 
             // An operation that stops no server, such as starting a stopped forest, has no need of a baseline.
-            let baseline_gap = if operation.nodes().is_empty() {
-                None
-            } else {
-                match &reading {
-                    Ok(inventory) if inventory.completeness != InventoryCompleteness::Unknown => None,
-                    Ok(inventory) => inventory.describe_gaps(),
-                    Err(cause) => Some(cause.clone()),
-                }
+            let baseline_gap = match &reading {
+                _ if operation.nodes().is_empty() => None,
+                Ok(inventory) if inventory.completeness != InventoryCompleteness::Unknown => None,
+                Ok(inventory) => inventory.describe_gaps(),
+                Err(cause) => Some(cause.clone()),
             };
             return Self { plan, baseline: reading.ok(), baseline_gap, read_at };
         }

@@ -12,7 +12,7 @@ use forest_basics::reason::Reason;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{InventoryStream, ReplicaSuspicion, format_count};
+use super::{InventoryStream, ReplicaSuspicion, format_count, or_dash};
 
 /// The result of comparing the replicas of a forest's streams.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -54,7 +54,7 @@ pub enum VerificationOutcome {
 }
 
 /// The comparison of one replica with the others.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReplicaVerification {
     /// The node that hosts the replica.
     pub node_id: String,
@@ -173,11 +173,8 @@ impl DivergenceTally {
             let mut replica = ReplicaVerification {
                 node_id: (*node).to_owned(),
                 messages: *messages,
-                missing: 0,
-                differing: 0,
-                first_bad_seq: None,
                 in_majority: (0..replicas.len()).filter(agrees).count() * 2 > assigned,
-                needs_rebuild: false,
+                ..ReplicaVerification::default()
             };
             for (versions, (count, first_seq)) in &self.kinds {
                 let sharing = versions.iter().filter(|version| **version == versions[index]).count();
@@ -228,11 +225,8 @@ impl InventoryStream {
             replicas.push(ReplicaVerification {
                 node_id: replica.node_id.clone(),
                 messages: own.messages,
-                missing: 0,
-                differing: 0,
-                first_bad_seq: None,
-                in_majority: false,
                 needs_rebuild: true,
+                ..ReplicaVerification::default()
             });
         }
         replicas.sort_by(|left, right| left.node_id.cmp(&right.node_id));
@@ -352,7 +346,7 @@ impl StreamVerification {
         [
             self.name.clone(),
             self.outcome.to_string(),
-            messages.map_or_else(|| "-".to_owned(), |count| count.to_string()),
+            or_dash(messages),
             if details.is_empty() { "-".to_owned() } else { details.join("; ") },
         ]
     }

@@ -514,7 +514,7 @@ fn lacks_consumer(inventory: &StreamInventory, stream: &InventoryStream, report:
     }
 
     // The consumer of a source or a mirror may be unlisted.
-    !inventory.streams.iter().flat_map(InventoryStream::origins).any(|origin| *origin == stream.name)
+    !inventory.is_origin(&stream.name)
 }
 
 fn exceeds_stuck_after(metadata: &JetStreamMetadata, waited: Duration) -> bool {

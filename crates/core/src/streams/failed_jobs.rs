@@ -16,7 +16,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::build::leads;
-use super::{InventoryStream, StreamInventory, StreamServerResponses};
+use super::{ConsumerProgress, InventoryStream, StreamInventory, StreamServerResponses};
 use crate::nats::monitor::{ConsumerInfo, StreamDetail, StreamState};
 use crate::nats::subjects::all_covered;
 
@@ -210,9 +210,7 @@ impl InventoryStream {
     /// Returns the number of messages that the stream's consumers have yet to receive or acknowledge.
     pub(super) fn unfinished_jobs(&self) -> u64 {
         let positions = self.consumers.iter().filter_map(|consumer| consumer.progress);
-        positions
-            .map(|progress| progress.undelivered.saturating_add(progress.ack_pending))
-            .fold(0, u64::saturating_add)
+        positions.map(ConsumerProgress::backlog).fold(0, u64::saturating_add)
     }
 }
 

@@ -277,6 +277,6 @@ fn needs_more_than(stream: &InventoryStream, messages: u64) -> bool {
     match stream.settings.as_ref().map(|settings| &settings.retention) {
         Some(RetentionPolicy::Limits) => true,
         Some(RetentionPolicy::WorkQueue) if stream.consumers.is_empty() => true,
-        _ => positions.any(|progress| progress.undelivered.saturating_add(progress.ack_pending) > messages),
+        _ => positions.any(|progress| progress.backlog() > messages),
     }
 }

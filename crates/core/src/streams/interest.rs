@@ -70,7 +70,7 @@ impl InventoryStream {
             if subjects.is_empty() {
                 subjects.push(">");
             }
-            backlogs.push((progress.undelivered.saturating_add(progress.ack_pending), subjects));
+            backlogs.push((progress.backlog(), subjects));
         }
         sum_disjoint_backlogs(backlogs)
     }

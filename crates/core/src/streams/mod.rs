@@ -436,6 +436,13 @@ pub struct ConsumerProgress {
     pub push_bound: bool,
 }
 
+impl ConsumerProgress {
+    /// Returns the number of messages that are undelivered or await an acknowledgement.
+    fn backlog(self) -> u64 {
+        self.undelivered.saturating_add(self.ack_pending)
+    }
+}
+
 /// The replicas of a stream or a consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ReplicationState {
@@ -579,10 +586,8 @@ impl InventoryStream {
     #[must_use]
     pub fn largest_consumer_lag(&self) -> Option<(&str, u64)> {
         let with_leader = self.consumers.iter().filter(|consumer| consumer.replication.leader.is_some());
-        let lags = with_leader.filter_map(|consumer| {
-            let progress = consumer.progress?;
-            Some((consumer.name.as_str(), progress.undelivered.saturating_add(progress.ack_pending)))
-        });
+        let lags =
+            with_leader.filter_map(|consumer| Some((consumer.name.as_str(), consumer.progress?.backlog())));
         lags.max_by_key(|(_, lag)| *lag)
     }
 
@@ -667,6 +672,11 @@ impl StreamInventory {
     #[must_use]
     pub fn stream(&self, name: &str) -> Option<&InventoryStream> {
         self.streams.iter().find(|stream| stream.name == name)
+    }
+
+    /// Returns whether some stream mirrors or sources the stream `name`.
+    fn is_origin(&self, name: &str) -> bool {
+        self.streams.iter().flat_map(InventoryStream::origins).any(|origin| origin == name)
     }
 
     /// Returns whether `stream` has stopped reading a source or the stream that it mirrors, although that origin works.

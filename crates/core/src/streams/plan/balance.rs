@@ -179,8 +179,6 @@ fn obstacle_to_any_change(
     let is_changing = group.reconfiguring
         || group.desired_replicas != Some(group.replicas.len())
         || (group.configured.journal.is_some() && group.configured.count != final_count);
-    let is_origin =
-        || inventory.streams.iter().flat_map(InventoryStream::origins).any(|name| *name == stream.name);
 
     if options.nimsforest_streams.contains(&stream.name.as_str()) {
         Some("NimsForest's failover places it")
@@ -192,7 +190,7 @@ fn obstacle_to_any_change(
         // A new leader resumes after the newest message that the stream still has. See also
         // `findings/nats-server-stops-sourcing-when-a-stream-is-scaled.sh`.
         Some("it reads other streams, and could repeat their messages or stop reading them")
-    } else if settings.retention != RetentionPolicy::Limits && is_origin() {
+    } else if settings.retention != RetentionPolicy::Limits && inventory.is_origin(&stream.name) {
         // Before 2.15, a mirror or a source reads without acknowledgements.
         Some("it could discard messages before the stream that reads it has stored them")
     } else {

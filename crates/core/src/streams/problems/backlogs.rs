@@ -73,7 +73,7 @@ fn replay_facts(inventory: &StreamInventory, queue: &str) -> RemedyFacts {
 fn is_read_by_local_copy(inventory: &StreamInventory, backlog: &StuckBacklog) -> bool {
     let BacklogReader::Consumer(name) = &backlog.reader else { return false };
     COPYING_CONSUMER_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-        && inventory.streams.iter().flat_map(InventoryStream::origins).any(|origin| *origin == backlog.stream)
+        && inventory.is_origin(&backlog.stream)
 }
 
 fn is_explained(inventory: &StreamInventory, backlog: &StuckBacklog, others: &[ProblemSighting]) -> bool {

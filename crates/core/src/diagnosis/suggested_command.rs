@@ -48,21 +48,14 @@ pub fn find_commands(text: &str) -> Vec<CommandInText<'_>> {
         line.split_once(' ').is_some_and(|(program, _)| PROGRAMS.contains(&program))
     };
 
+    let backticks: Vec<_> = text.match_indices('`').map(|(index, _)| index).collect();
     let mut commands = Vec::new();
-    let mut add = |start: usize, end: usize| {
-        if is_command(&text[start..end]) {
-            commands.push(CommandInText { line: &text[start..end], range: start..end });
+    for pair in backticks.windows(2) {
+        let range = pair[0] + 1..pair[1];
+        let line = &text[range.clone()];
+        if is_command(line) && !line.contains('\n') {
+            commands.push(CommandInText { line, range });
         }
-    };
-
-    let mut line_start = 0;
-    for line in text.split('\n') {
-        let line_end = line_start + line.len();
-        let backticks: Vec<_> = line.match_indices('`').map(|(index, _)| line_start + index).collect();
-        for pair in backticks.windows(2) {
-            add(pair[0] + 1, pair[1]);
-        }
-        line_start = line_end + 1;
     }
     commands
 }

@@ -91,7 +91,6 @@ fn find_supplied_expiry(state: &ForestState<'_>) -> Option<Problem> {
 
     let reason = Reason::SuppliedCertificateExpired;
     let message = format!("the certificate for external clients expired at {}", rfc3339(expires_at));
-    let problem =
-        Problem::new(ProblemSubject::NodeCheck, reason, &message, EXPIRY_EFFECT, state.usual_remedy(reason));
+    let problem = state.problem(ProblemSubject::NodeCheck, reason, &message, EXPIRY_EFFECT);
     Some(Problem { since: Some(expires_at), ..problem })
 }

@@ -139,18 +139,11 @@ fn other_warnings(state: &ForestState<'_>, report: &HealthReport) -> Vec<Problem
 
 /// Returns a notice for each recent unplanned exit of NimsForest.
 pub(super) fn find_exits(state: &ForestState<'_>) -> Vec<Problem> {
-    let reason = Reason::NimsforestExited;
     let exits = state.reports().flat_map(|report| &report.nimsforest_events).flat_map(|events| &events.exits);
     let to_notice = |exit: &NimsforestExitReport| Problem {
         status: HealthStatus::Pass,
         since: Some(exit.time),
-        ..Problem::new(
-            ProblemSubject::Forest,
-            reason,
-            &exit.describe(),
-            EXIT_EFFECT,
-            state.usual_remedy(reason),
-        )
+        ..state.problem(ProblemSubject::Forest, Reason::NimsforestExited, &exit.describe(), EXIT_EFFECT)
     };
     exits.map(to_notice).collect()
 }
@@ -158,7 +151,6 @@ pub(super) fn find_exits(state: &ForestState<'_>) -> Vec<Problem> {
 /// Returns the problem of a failed gate whose check has another reason to report, such as a peer that is down.
 fn hidden_gate_problem(state: &ForestState<'_>, report: &HealthReport) -> Option<Problem> {
     let reason = Reason::GateFailed;
-    let remedy = Remedy::for_reason(state.forest, reason, reason.remedy());
     let effect = effect_of(NatsJetstream, Some(reason));
     let is_hidden = !report.checks[NatsJetstream].has_reason(reason);
     if report.gate != Some(GateState::Failed) || !is_hidden {
@@ -167,7 +159,7 @@ fn hidden_gate_problem(state: &ForestState<'_>, report: &HealthReport) -> Option
 
     Some(Problem {
         nodes: vec![report.node_id.to_string()],
-        ..Problem::new(ProblemSubject::NodeCheck, reason, "a change has damaged replicas", effect, remedy)
+        ..state.problem(ProblemSubject::NodeCheck, reason, "a change has damaged replicas", effect)
     })
 }
 

@@ -16,9 +16,7 @@ use crate::signed_document::MemberState;
 use crate::spec::MachineProviderKind;
 
 pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
-    let of_forest = |reason, message, effect| {
-        Problem::new(ProblemSubject::Forest, reason, message, effect, state.usual_remedy(reason))
-    };
+    let of_forest = |reason, message, effect| state.problem(ProblemSubject::Forest, reason, message, effect);
     if state.nodes.is_empty() {
         return vec![
             of_forest(Reason::ForestEmpty, "the forest has no nodes", "clients cannot connect").failing(),

@@ -3,7 +3,7 @@
 use forest_basics::reason::{HealthStatus, Reason};
 use jiff::Timestamp;
 
-use super::{LostQuorum, NodeLiveness, NodeObservation, Problem, Remedy, RemedyAction};
+use super::{LostQuorum, NodeLiveness, NodeObservation, Problem, ProblemSubject, Remedy, RemedyAction};
 use crate::diagnosis::node_hosts::NodeHosts;
 use crate::health::{HealthCheckName, HealthReport, PeerConnectivityReport};
 use crate::nats::meta_voters::{MetaVoters, Voter, VoterState};
@@ -221,6 +221,17 @@ impl<'a> ForestState<'a> {
 
     pub(super) fn usual_remedy(&self, reason: Reason) -> Remedy {
         Remedy::for_reason(self.forest, reason, reason.remedy())
+    }
+
+    /// Returns a problem that has the usual remedy for its `reason`.
+    pub(super) fn problem(
+        &self,
+        subject: ProblemSubject,
+        reason: Reason,
+        message: &str,
+        effect: &str,
+    ) -> Problem {
+        Problem::new(subject, reason, message, effect, self.usual_remedy(reason))
     }
 
     pub(super) fn read_logs(&self, node: &str) -> Remedy {

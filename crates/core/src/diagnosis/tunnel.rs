@@ -4,7 +4,7 @@ use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 
 use super::problem::add_names;
-use super::{ForestState, Problem, ProblemSubject, Remedy, RemedyAction};
+use super::{ForestState, Problem, ProblemSubject, RemedyAction};
 use crate::health::{AdmissionPolicy, HealthCheckName, HealthReport, TunnelReport, TunnelState};
 
 const BROKEN_EFFECT: &str =
@@ -86,7 +86,7 @@ fn setup_problem(state: &ForestState<'_>, end: TunnelEnd<'_>, effect: &str) -> O
     }
 
     let next = error.next.as_deref().unwrap_or(Reason::TunnelUnavailable.remedy());
-    let remedy = Remedy::manual(state.forest, &sanitize::line(next));
+    let remedy = state.instruct(&sanitize::line(next));
     let problem =
         Problem::new(ProblemSubject::NodeCheck, error.reason.clone(), &error.message, effect, remedy);
     Some(Problem { nodes: vec![end.node().to_owned()], ..problem })
@@ -107,7 +107,7 @@ fn handshake_problem(state: &ForestState<'_>, ends: &[TunnelEnd<'_>], effect: &s
         message = format!("{message} ({} pairs in all)", pairs.len());
     }
     let next = format!("open UDP {} between these nodes, in every firewall on the way", first.tunnel.port);
-    let remedy = Remedy::manual(state.forest, &next);
+    let remedy = state.instruct(&next);
 
     let mut problem =
         Problem::new(ProblemSubject::NodeCheck, Reason::TunnelNoHandshake, &message, effect, remedy);

@@ -20,7 +20,7 @@ const MAX_CLOCK_BEHIND_SECS: i64 = 60;
 pub(super) fn find(state: &ForestState<'_>) -> Vec<Problem> {
     let backup = BackupHealthReport::combine(state.reports());
     let usual = |subject, reason, message: Option<String>, effect| {
-        Some(Problem::new(subject, reason, &message?, effect, state.usual_remedy(reason)))
+        Some(state.problem(subject, reason, &message?, effect))
     };
 
     let lost = backup
@@ -129,11 +129,8 @@ pub(super) fn find_clock_skew(state: &ForestState<'_>) -> Vec<Problem> {
         "messages can expire early or late, and TLS certificates may be rejected"
     };
 
-    let remedy = state.usual_remedy(Reason::ClockSkew);
-    let problem = Problem {
-        nodes,
-        ..Problem::new(ProblemSubject::NodeCheck, Reason::ClockSkew, &message, effect, remedy)
-    };
+    let problem =
+        Problem { nodes, ..state.problem(ProblemSubject::NodeCheck, Reason::ClockSkew, &message, effect) };
     vec![if breaks_tls { problem.failing() } else { problem }]
 }
 
@@ -183,12 +180,10 @@ fn find_early_root(state: &ForestState<'_>) -> Option<Problem> {
         return None;
     }
 
-    let problem = Problem::new(
-        ProblemSubject::Forest,
-        Reason::RotationUnfinished,
-        "the node already uses the prepared root CA",
-        "clients without the new ca.pem reject the node",
-        state.usual_remedy(Reason::RotationUnfinished),
-    );
-    Some(Problem { nodes, ..problem })
+    let message = "the node already uses the prepared root CA";
+    let effect = "clients without the new ca.pem reject the node";
+    Some(Problem {
+        nodes,
+        ..state.problem(ProblemSubject::Forest, Reason::RotationUnfinished, message, effect)
+    })
 }

@@ -208,15 +208,8 @@ impl DnsRecords for HetznerProvider {
         let document = self.registry_client.documents().read_signed(&record.id)?;
         let rule =
             if document.spec.uses_acme() { PublicationRule::Certified } else { PublicationRule::Active };
-        let mut desired = DesiredRecords {
-            hostnames: document.spec.clients.hostnames.clone(),
-            rule,
-            balancer: document.balanced_addresses(),
-            ..DesiredRecords::none(record)
-        };
-        if !desired.hostnames.is_empty() && desired.balancer.is_empty() {
-            desired.nodes = self.find_dns_candidates(record, &document, rule, withdrawn).await?;
-        }
+        let hostnames = document.spec.clients.hostnames.clone();
+        let desired = self.desired_records(record, &document, hostnames, rule, withdrawn).await?;
         desired.apply(self.api()?).await
     }
 
@@ -230,25 +223,29 @@ impl DnsRecords for HetznerProvider {
         hostnames.retain(|name| !document.spec.clients.hostnames.contains(name));
         hostnames.extend_from_slice(&document.spec.clients.hostnames);
 
-        let rule = PublicationRule::Certified;
-        let balancer = document.balanced_addresses();
-        let mut desired = DesiredRecords { hostnames, rule, balancer, ..DesiredRecords::none(record) };
-        if desired.balancer.is_empty() {
-            desired.nodes = self.find_dns_candidates(record, &document, rule, &[]).await?;
-        }
+        let desired =
+            self.desired_records(record, &document, hostnames, PublicationRule::Certified, &[]).await?;
         desired.apply(self.api()?).await.map(drop)
     }
 }
 
 impl HetznerProvider {
-    /// Returns the members of `document` that have a server and are not `withdrawn`. It probes them if `rule` needs that.
-    async fn find_dns_candidates(
+    /// Returns the records that lead `hostnames` to the load balancer, or else to the members of `document` that have a
+    /// server and are not `withdrawn`. It probes them if `rule` needs that.
+    async fn desired_records(
         &self,
         record: &ForestRecord,
         document: &ForestDocument,
+        hostnames: Vec<String>,
         rule: PublicationRule,
         withdrawn: &[NodeId],
-    ) -> Result<Vec<DnsCandidate>, CliError> {
+    ) -> Result<DesiredRecords, CliError> {
+        let balancer = document.balanced_addresses();
+        let mut desired = DesiredRecords { hostnames, rule, balancer, ..DesiredRecords::none(record) };
+        if desired.hostnames.is_empty() || !desired.balancer.is_empty() {
+            return Ok(desired);
+        }
+
         let servers = self.list_servers(record).await?;
         let mut members: Vec<(&NodeId, MemberState, &CloudServer)> = Vec::new();
         for node in document.admitted_nodes().filter(|node| !withdrawn.contains(node)) {
@@ -265,7 +262,6 @@ impl HetznerProvider {
             probes = self.http.probe_all(&targets).await;
         }
 
-        let mut candidates = Vec::new();
         for (node, state, server) in members {
             let service = match probes.iter().find(|probe| probe.target.node == *node) {
                 Some(probe) => {
@@ -273,9 +269,9 @@ impl HetznerProvider {
                 }
                 None => NodeService::Unknown,
             };
-            candidates.push(DnsCandidate { addresses: server.addresses(), state, service });
+            desired.nodes.push(DnsCandidate { addresses: server.addresses(), state, service });
         }
-        Ok(candidates)
+        Ok(desired)
     }
 
     /// Deletes all records of the forest. It needs no signed document.

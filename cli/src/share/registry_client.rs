@@ -27,8 +27,7 @@ use forest_core::rpc::ShareCopies;
 use forest_core::signed_document::{self, RECORD_DIR};
 use forest_shared_file::backend::ignore_not_found;
 use forest_shared_file::{
-    FileReadError, FileUpdateOptions, RegistryBackendErrorKind, RegistryTimeouts, SharedFile, SystemClock,
-    read, repair_from_last_good,
+    FileReadError, FileUpdateOptions, RegistryTimeouts, SharedFile, SystemClock, read, repair_from_last_good,
 };
 
 use self::cache::ShareCache;
@@ -151,11 +150,7 @@ impl RegistryClient {
         }
 
         let shared_files = [cluster_record::file_paths(forest), signed_document::document_paths(forest)];
-        let names = match self.storage.backend.list(RECORD_DIR) {
-            Ok(names) => names,
-            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => return Ok(()),
-            Err(err) => return Err(err.into()),
-        };
+        let Some(names) = ignore_not_found(self.storage.backend.list(RECORD_DIR))? else { return Ok(()) };
 
         let paths = names.into_iter().map(|name| format!("{RECORD_DIR}/{name}"));
         let belongs_to_forest = |path: &String| {

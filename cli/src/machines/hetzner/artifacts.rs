@@ -15,7 +15,7 @@ use forest_basics::reason::Reason;
 use forest_basics::size;
 use forest_core::registry::Registry;
 use forest_core::signed_document::RECORD_DIR;
-use forest_shared_file::RegistryBackendErrorKind;
+use forest_shared_file::backend::ignore_not_found;
 use forest_webdav::WebDavArtifactStore;
 use forest_webdav::upload::PARTIAL_UPLOAD_PREFIX;
 use jiff::{SignedDuration, Timestamp};
@@ -157,10 +157,8 @@ impl HetznerProvider {
     }
 
     fn remove_share_file(&self, path: &str) {
-        match self.registry_client.storage.backend().remove(path) {
-            Err(err) if err.kind != RegistryBackendErrorKind::NotFound => tracing::warn!(%err,
-                "failed to delete a file from the share"),
-            _ => {}
+        if let Err(err) = ignore_not_found(self.registry_client.storage.backend().remove(path)) {
+            tracing::warn!(%err, "failed to delete a file from the share");
         }
     }
 }

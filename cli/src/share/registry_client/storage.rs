@@ -84,11 +84,7 @@ impl ShareStorage {
 
     /// Returns whether the share's directory exists.
     pub fn directory_exists(&self) -> Result<bool, CliError> {
-        match self.backend.list("") {
-            Ok(_) => Ok(true),
-            Err(err) if err.kind == RegistryBackendErrorKind::NotFound => Ok(false),
-            Err(err) => Err(err.into()),
-        }
+        Ok(ignore_not_found(self.backend.list(""))?.is_some())
     }
 
     /// Creates the share's directory on a WebDAV server, with `subdirectories` and the directory for secrets. A share
@@ -114,12 +110,10 @@ impl ShareStorage {
 
     /// Deletes `path` from the share, or moves it aside if it cannot be deleted, as is the case for a directory.
     pub(super) fn discard(&self, path: &str) -> Result<(), CliError> {
-        let aside = || self.backend.move_new(path, &format!("{path}.corrupt-{:08x}", rand::random::<u32>()));
-        let result = self.backend.remove(path).or_else(|err| match err.kind {
-            RegistryBackendErrorKind::NotFound => Ok(()),
-            _ => aside(),
-        });
-        result.map_err(CliError::from)
+        if ignore_not_found(self.backend.remove(path)).is_err() {
+            self.backend.move_new(path, &format!("{path}.corrupt-{:08x}", rand::random::<u32>()))?;
+        }
+        Ok(())
     }
 
     /// Returns the storage backend, for the files on the share that are not updated under the lease.

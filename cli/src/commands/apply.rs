@@ -409,7 +409,7 @@ impl ApplyOperation<'_> {
         let ApplySpecArgs { prune, force, downgrade, .. } = *self.args;
         let mut spec = self.spec.clone();
         // Without the provider's list, every machine would seem to match the spec.
-        change.executor.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        change.executor.forest.nodes.require_hosts()?;
         change.set_settings(spec.clone())?;
         change.set_engine_files(&spec.engine)?;
         change.target.edits_webhooks = true;

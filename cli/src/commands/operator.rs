@@ -278,14 +278,14 @@ impl ForestOperatorCommand {
             Self::Recover { from_scratch, .. } => {
                 // The SSH inventory is lost with the document, which must not prevent its replacement.
                 if share.documents().read_signed(id).is_ok() {
-                    forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+                    forest.nodes.require_hosts()?;
                 }
                 recovery = Some(Recovery::gather(&forest, *from_scratch).await?);
             }
             Self::Trust { .. } => {}
             _ if dry_run => _ = forest.read_document_for_display(cx.ui).await?,
             _ => {
-                forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+                forest.nodes.require_hosts()?;
                 forest.read_document(SilentAgents::AskMachines).await?.require_majority(&[])?;
             }
         }

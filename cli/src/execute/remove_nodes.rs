@@ -35,7 +35,7 @@ pub(super) async fn check_removal(
     registry: &Registry,
 ) -> Result<(), CliError> {
     let id = &executor.forest.record.id;
-    executor.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+    executor.forest.nodes.require_hosts()?;
     for node in &removal.nodes {
         if removal.successor.is_some() {
             replacement::check_replaceable(&executor.forest, node).await?;
@@ -99,7 +99,7 @@ pub(super) async fn remove_nodes(
 
 /// Returns the survivor that is to run the rescue. Fails if anything of a `lost` node responds to this machine.
 pub(super) async fn find_rescuer(executor: &Executor<'_>, lost: &[NodeId]) -> Result<NodeId, CliError> {
-    executor.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+    executor.forest.nodes.require_hosts()?;
     let probes = executor.forest.probe_all().await;
     // The peers' reports may be out of date, and the survivor's agent looks for itself.
     let answers = |node: &&NodeId| {
@@ -192,7 +192,7 @@ async fn remove_node(
     progress: &mut ProgressReporter,
 ) -> Result<(), CliError> {
     let record = &executor.forest.record.clone();
-    let hosts = executor.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+    let hosts = executor.forest.nodes.require_hosts()?;
     let registry = executor.share().read(&record.id)?;
     let is_registered = has_entry(executor, node)?
         || !executor.forest.registered_among(std::slice::from_ref(node), &registry).await.is_empty();

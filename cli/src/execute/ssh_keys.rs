@@ -128,7 +128,7 @@ pub(super) async fn update_servers(
     progress: &mut ProgressReporter,
 ) -> Result<Vec<Text>, CliError> {
     let store = require_store(forest)?;
-    let hosts = forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+    let hosts = forest.nodes.require_hosts()?;
     // A member without a server gets the keys with its next one.
     let nodes: Vec<&NodeId> = forest.record.members.iter().filter(|node| hosts.contains_key(*node)).collect();
     let results = join_all(nodes.iter().map(|node| update_server(forest, store, node, update))).await;

@@ -136,7 +136,7 @@ pub(super) async fn withdraw_order(
     }
 
     executor.locate().await?;
-    executor.forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+    executor.forest.nodes.require_hosts()?;
     if added.iter().any(|node| executor.forest.nodes.machines.contains_key(node)) {
         let [growth] = remaining.as_slice() else { return Ok(OrderWithdrawal::LeftToOperator) };
         // A machine may have joined by now, so it must leave as it does in a cancellation.

@@ -85,6 +85,11 @@ impl Default for NodeDiscoveryResult {
 }
 
 impl NodeDiscoveryResult {
+    /// Returns the addresses of the machines, or the error with which the provider failed to list them.
+    pub(crate) fn require_hosts(&self) -> Result<&ProviderReportedAddresses, CliError> {
+        self.hosts.as_ref().map_err(Clone::clone)
+    }
+
     /// Returns the addresses at which clients reach `node`, beginning with the one that this machine uses.
     pub(crate) fn client_addresses(&self, node: &NodeId) -> Vec<IpAddr> {
         let probed = self.targets.iter().find(|target| target.node == *node).map(|target| target.ip);
@@ -192,7 +197,7 @@ impl<'a> LocatedForest<'a> {
     /// # Errors
     /// Returns a [`CliError`] if the node has no machine, or the provider could not list the machines.
     pub(crate) fn host(&self, node: &NodeId) -> Result<ProviderReportedAddress, CliError> {
-        let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        let hosts = self.nodes.require_hosts()?;
         hosts.get(node).copied().ok_or_else(|| {
             let message = format!("{node} is missing or not running");
             let next = format!("run `morpheus node repair {}` to restore it", self.record.id);
@@ -202,7 +207,7 @@ impl<'a> LocatedForest<'a> {
 
     /// Returns the way to the machine of `node`, whose agent need not be running.
     pub(crate) async fn access(&self, node: &NodeId) -> Result<Box<dyn Transport + '_>, CliError> {
-        self.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        self.nodes.require_hosts()?;
         self.machines()?.access(&self.record, node).await
     }
 

@@ -34,7 +34,7 @@ impl ProviderFirewall for HetznerProvider {
         forest: &LocatedForest<'_>,
         document: &ForestDocument,
     ) -> Result<FirewallReview, CliError> {
-        forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        forest.nodes.require_hosts()?;
 
         let record = &forest.record;
         let labels = record.forest_labels();

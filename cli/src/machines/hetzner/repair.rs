@@ -18,7 +18,7 @@ use crate::transport::probe::NodeProbeAddress;
 impl HetznerProvider {
     /// Compares the servers and registry entries of a located forest with its members, and remembers the result.
     pub(super) async fn find_drift(&self, forest: &LocatedForest<'_>) -> Result<MachineDrift, CliError> {
-        forest.nodes.hosts.as_ref().map_err(Clone::clone)?;
+        forest.nodes.require_hosts()?;
 
         let record = &forest.record;
         let registry = self.registry_client.read(&record.id)?;

@@ -316,13 +316,8 @@ impl ForestOperatorCommand {
             }
             (Self::Trust { forest: name, key }, _) => Box::pin(trust(&forest, name, key, cx)).await?,
             _ => {
-                let mut executor = Executor::new(
-                    cx,
-                    forest,
-                    share.documents().read_signed(id)?,
-                    ExecutionOptions::default(),
-                );
-                let previous = executor.document.clone();
+                let previous = share.documents().read_signed(id)?;
+                let mut executor = Executor::new(cx, forest, previous.clone(), ExecutionOptions::default());
                 self.sign(&mut executor, &report.plan).await?;
                 if let Some(advice) = spec_file_advice(&previous, &executor.document) {
                     cx.ui.print_info(Text::note(advice));
@@ -372,12 +367,8 @@ impl ForestOperatorCommand {
             return Err(failure.before_signing());
         }
         if let Self::Sign { .. } = self {
-            executor.document = executor
-                .forest
-                .provider
-                .registry_client()
-                .documents()
-                .sign_again(&executor.document.forest)?;
+            let share = executor.forest.provider.registry_client();
+            executor.document = share.documents().sign_again(&executor.document.forest)?;
         } else {
             let edit = |document: &mut ForestDocument| self.edit_keys(document);
             executor.begin_urgent_task(&Task::PinOperators, summary, DocumentDestination::Share, edit)?;

@@ -189,12 +189,8 @@ impl KeptForRestore {
         let backups = provider.registry_client().storage.backups(id);
         let has_backups = backups.ids().is_ok_and(|ids| !ids.is_empty());
         // The bucket is not asked, because a teardown must not wait for it.
-        let bucket = provider
-            .registry_client()
-            .documents()
-            .read_signed(id)
-            .ok()
-            .and_then(|document| document.spec.backup?.to);
+        let document = provider.registry_client().documents().read_signed(id).ok();
+        let bucket = document.and_then(|document| document.spec.backup?.to);
 
         // Without a home directory, this machine has no client keys.
         let keyring = ClientCredentialStore::for_forest(id, cx.env).ok();

@@ -33,18 +33,15 @@ pub(crate) fn find_backup_share(
 
     let mut local_share = None;
     if let Some(local) = open_local_provider(cx.config_path, cx.env)? {
-        let repository = local.registry_client.storage.backups(forest);
+        let share = local.registry_client;
         let is_match = match id {
-            Some(id) => repository.ids()?.contains(id),
-            None => local
-                .registry_client
-                .read_unverified()
-                .is_ok_and(|registry| registry.forest(forest).is_some()),
+            Some(id) => share.storage.backups(forest).ids()?.contains(id),
+            None => share.read_unverified().is_ok_and(|registry| registry.forest(forest).is_some()),
         };
         if is_match {
-            return Ok(local.registry_client);
+            return Ok(share);
         }
-        local_share = Some(local.registry_client);
+        local_share = Some(share);
     }
 
     let Some(client) = share_of(forest, cx)? else {
@@ -80,11 +77,8 @@ pub(crate) async fn find_server_for_snapshots(
     let own = local.and_then(|local| {
         let record = ForestRecord::read_signed(&local.registry_client, forest).ok()??;
         let binaries = record.binaries.as_ref()?;
-        Some(
-            ArtifactCache::of(&record, cx.env)
-                .ok()?
-                .path(binaries.witness.as_ref().unwrap_or(&binaries.engine)),
-        )
+        let server = binaries.witness.as_ref().unwrap_or(&binaries.engine);
+        Some(ArtifactCache::of(&record, cx.env).ok()?.path(server))
     });
 
     let configured = match engine.kind {

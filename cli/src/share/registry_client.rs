@@ -78,26 +78,19 @@ impl RegistryClient {
     /// During an [outage](ShareStorage::outage), the result is this machine's copy.
     pub fn read_unverified(&self) -> Result<Registry, CliError> {
         self.recent.remember_registry(None);
-        let current = match read(
-            &*self.storage.backend,
-            &SystemClock,
-            &RegistryTimeouts::default(),
-            &self.storage.files,
-        ) {
+        let backend = &*self.storage.backend;
+        let files = &self.storage.files;
+        let current = match read(backend, &SystemClock, &RegistryTimeouts::default(), files) {
             Ok(parsed) => {
-                let repaired =
-                    repair_from_last_good(&*self.storage.backend, &self.storage.files, &parsed.value)?;
-                let registry = repaired.unwrap_or(parsed.value);
+                let registry = repair_from_last_good(backend, files, &parsed.value)?.unwrap_or(parsed.value);
                 self.cache.store_registry(&registry);
                 self.recent.remember_registry(Some(&registry));
                 registry
             }
             Err(FileReadError::Missing(missing)) if !missing.copy => {
-                self.storage.backend.list("").map(|_| Registry::empty())?
+                backend.list("").map(|_| Registry::empty())?
             }
-            Err(FileReadError::Unreadable(err)) => {
-                self.cached_instead(&self.storage.files.file, err.into())?
-            }
+            Err(FileReadError::Unreadable(err)) => self.cached_instead(&files.file, err.into())?,
             Err(err) => return Err(CliError::new(err.reason(), self.storage.describe_error(&err))),
         };
         Ok(self.repair_from_caches(&current).unwrap_or(current))

@@ -161,12 +161,8 @@ impl LocalForestProvider {
 
         let cache = ArtifactCache::of(record, &self.env)?;
         for node in nodes {
-            node::link_binaries(
-                record,
-                &self.layout.node(&record.id, node),
-                &cache,
-                !stopped.contains(&node),
-            )?;
+            let is_running = !stopped.contains(&node);
+            node::link_binaries(record, &self.layout.node(&record.id, node), &cache, is_running)?;
         }
 
         let mut keys = Vec::new();

@@ -172,14 +172,8 @@ impl Machines for LocalForestProvider {
                 let mut command = Command::new(resolve_file(agent, NodeBinaryKind::Agent)?);
                 command.arg(messages::SUBCOMMAND);
                 let request = CheckState { state_dir: Some(self.layout.node(&record.id, node).state()) };
-                rpc::call(
-                    command,
-                    node.as_str(),
-                    request,
-                    rpc::RpcFileAccess::None,
-                    &mut ProgressReporter::silent(),
-                )
-                .await?;
+                let progress = &mut ProgressReporter::silent();
+                rpc::call(command, node.as_str(), request, rpc::RpcFileAccess::None, progress).await?;
             }
         }
 

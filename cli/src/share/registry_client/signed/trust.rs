@@ -102,12 +102,8 @@ impl SignedDocuments<'_> {
         forest: &ForestId,
         file: &SignedForestDocument,
     ) -> Result<DocumentImport, CliError> {
-        match self.verify(
-            forest,
-            Ok(file.clone()),
-            self.own_copies.read_sealed_copy(forest).as_ref(),
-            None,
-        )? {
+        let copy = self.own_copies.read_sealed_copy(forest);
+        match self.verify(forest, Ok(file.clone()), copy.as_ref(), None)? {
             Ok(verified) => {
                 self.own_copies.save_own_copy(&verified)?;
                 Ok(DocumentImport::Accepted)

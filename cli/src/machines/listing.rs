@@ -59,15 +59,15 @@ pub(crate) struct FoundForests {
 /// registry cannot be read.
 pub(crate) fn list_forests(cx: &CliCommandContext<'_>) -> Result<FoundForests, CliError> {
     let local = open_local_provider(cx.config_path, cx.env)?;
-    let mut forests = match &local {
-        Some(local) => summarize_forests(&local.registry_client.read_unverified()?),
-        None => Vec::new(),
-    };
-    for (forest, local) in forests.iter_mut().zip(local.iter().cycle()) {
-        let Ok(id) = forest.forest_id.parse::<ForestId>() else { continue };
-        let nodes = local.nodes_with_directory(&id);
-        forest.running = Some(nodes.iter().filter(|node| local.is_agent_running(&id, node)).count());
-        forest.shutdown = local.detect_shutdown(&id);
+    let mut forests = Vec::new();
+    if let Some(local) = &local {
+        forests = summarize_forests(&local.registry_client.read_unverified()?);
+        for forest in &mut forests {
+            let Ok(id) = forest.forest_id.parse::<ForestId>() else { continue };
+            let nodes = local.nodes_with_directory(&id);
+            forest.running = Some(nodes.iter().filter(|node| local.is_agent_running(&id, node)).count());
+            forest.shutdown = local.detect_shutdown(&id);
+        }
     }
 
     for id in built_in_forests(cx.env) {

@@ -219,13 +219,12 @@ impl StorageBoxSubaccountManager {
         &self,
         forest_labels: &ForestCloudLabels,
     ) -> Result<Vec<StorageBoxSubaccount>, HetznerApiError> {
-        let subaccounts = self.api.subaccounts(self.storage_box.id, &forest_labels.forest_selector()).await?;
-        Ok(subaccounts
-            .into_iter()
-            .filter(|account| {
-                forest_labels.matches(&account.labels) && !node_label(&account.labels).is_empty()
-            })
-            .collect())
+        let mut accounts =
+            self.api.subaccounts(self.storage_box.id, &forest_labels.forest_selector()).await?;
+        accounts.retain(|account| {
+            forest_labels.matches(&account.labels) && !node_label(&account.labels).is_empty()
+        });
+        Ok(accounts)
     }
 
     /// Deletes the given Storage Box subaccounts. An account that is already gone is not an error.

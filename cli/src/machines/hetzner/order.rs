@@ -84,26 +84,18 @@ impl MachineOrder for HetznerOrder<'_> {
             keys.insert(node.clone(), key);
         }
 
+        let forest_labels = record.forest_labels();
         let accounts = preflight.accounts.as_ref();
         let previous_accounts = match accounts {
-            Some(accounts) => accounts.list_node_accounts(&record.forest_labels()).await?,
+            Some(accounts) => accounts.list_node_accounts(&forest_labels).await?,
             None => Vec::new(),
         };
 
-        let forest_labels = record.forest_labels();
         let user_data =
             CloudInitDataBuilder { provider, inputs, keys: &keys, accounts, forest_labels: &forest_labels };
         let ssh_keys = provider.name_keys(&self.ssh_keys).await?;
-        provider
-            .rebuild_servers(
-                record,
-                nodes,
-                preflight.servers.offers[0].image_id,
-                &ssh_keys,
-                &user_data,
-                progress,
-            )
-            .await?;
+        let image = preflight.servers.offers[0].image_id;
+        provider.rebuild_servers(record, nodes, image, &ssh_keys, &user_data, progress).await?;
 
         let read_membership = || NewNodesConcurrentRemovalStatus::read(share, record, nodes);
         let creation = CloudServerCreation {

@@ -25,7 +25,7 @@ use nodes::NodeRow;
 use widgets::{MISSING_VALUE, MessageRenderer, StatusTone, format_number, render_age, render_panel};
 
 use crate::diagnosis::{Diagnosis, ForestState, Problem};
-use crate::health::{ApplicationSummary, HealthReport};
+use crate::health::ApplicationSummary;
 use crate::output::AgentEventLogEntry;
 
 const STYLE: &str = include_str!("style.css");
@@ -128,14 +128,10 @@ impl StatusPage<'_> {
         (headers, self.render_html(&style).into_string())
     }
 
-    fn reports(&self) -> impl Iterator<Item = &HealthReport> {
-        self.state.reports()
-    }
-
     /// Returns the meta leader that most nodes name. A node that is cut off may still name a former one.
     fn meta_leader(&self) -> Option<&str> {
         let mut votes = BTreeMap::<&str, usize>::new();
-        for leader in self.reports().filter_map(|report| report.leader.as_deref()) {
+        for leader in self.state.reports().filter_map(|report| report.leader.as_deref()) {
             *votes.entry(leader).or_default() += 1;
         }
         votes.into_iter().max_by_key(|(_, count)| *count).map(|(leader, _)| leader)
@@ -148,7 +144,7 @@ impl StatusPage<'_> {
             StatusPageServer::Morpheus { halt, .. } => ("morpheus open", *halt),
         };
         // A client of the share can feign a teardown, which must not hide the nodes that respond.
-        let halt = halt.filter(|_| self.reports().next().is_none());
+        let halt = halt.filter(|_| self.state.reports().next().is_none());
         let title = halt.map_or_else(|| self.diagnosis.headline(), |halt| halt.label().to_lowercase());
 
         html! {
@@ -321,17 +317,15 @@ impl StatusPage<'_> {
     }
 
     fn render_totals(&self) -> Markup {
-        let versions: BTreeSet<_> =
-            self.reports().filter_map(|report| report.engine.version.as_deref()).collect();
+        let reports = || self.state.reports();
+        let versions: BTreeSet<_> = reports().filter_map(|report| report.engine.version.as_deref()).collect();
         let versions = Vec::from_iter(versions).join(", ");
-        let clients = self.reports().filter_map(|report| report.load.connections).reduce(u64::saturating_add);
-        let stored = self
-            .reports()
+        let clients = reports().filter_map(|report| report.load.connections).reduce(u64::saturating_add);
+        let stored = reports()
             .filter_map(|report| report.jetstream.as_ref())
             .map(|usage| usage.storage_bytes)
             .reduce(u64::saturating_add);
-        let rate = self
-            .reports()
+        let rate = reports()
             .filter_map(|report| report.load.client_messages_per_second)
             .reduce(|sum, rate| sum + rate);
 

@@ -8,8 +8,9 @@ use forest_basics::binary::Sha256;
 use forest_tests::application_probe::SINGLE_STREAM;
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::wait_for_value;
 
-use super::agreement::Journey;
+use super::agreement::{Journey, doctor_findings};
 use super::commands::copy_with_another_digest;
 use super::forest::{JourneyForest, JourneyHosts, JourneyNode};
 use crate::common::cli_host::LocalForestCliFixture;
@@ -106,6 +107,8 @@ pub(super) fn forget_a_dead_node_and_start_another(journey: &mut Journey) {
     hosts(forest).node(&survivor).retry_until_success(&["forget", &dead.id, "--dry-run"]);
     run_agent(hosts(forest).node(&survivor), &["forget", &dead.id]);
     hosts(forest).start_nodes(1);
+    // No command waits for these, and `doctor` rightly reports them as missing until then.
+    wait_for_value("the new node has its replicas", || doctor_findings(forest), Vec::is_empty);
 
     let members = forest.nodes();
     assert!(members.len() == 3 && !members.contains(&dead), "{members:?}");

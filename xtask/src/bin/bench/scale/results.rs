@@ -1,5 +1,4 @@
-//! Prints each measurement when it is made, in the format that `tools/plots.py` reads, and compares them with the
-//! targets at the end.
+//! Prints each measurement when it is made, and compares them with the targets at the end.
 
 use std::collections::BTreeMap;
 

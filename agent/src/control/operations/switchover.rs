@@ -113,11 +113,12 @@ async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
     }
 }
 
-/// Returns the first other node that has a current replica of every NimsForest stream.
+/// Returns the first other node that has a current replica of every NimsForest stream. Not all of them exist in every
+/// forest, and NimsForest does not need the stored webhooks.
 fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node: &str) -> Option<String> {
     let has_all_replicas = |node: &String| {
-        let mut needed = HOLDER_MANAGED_STREAMS.into_iter().filter(|name| *name != WEBHOOK_STREAM);
-        needed.all(|name| stream_state.stream(name).is_some_and(|stream| stream.has_current_replica_on(node)))
+        let mut needed = stream_state.streams.iter().filter(|stream| stream.name != WEBHOOK_STREAM);
+        needed.all(|stream| stream.has_current_replica_on(node))
     };
     let first = stream_state.streams.first()?;
     let nodes = first.leader.iter().chain(first.followers.iter().map(|(node, _)| node));
@@ -128,6 +129,7 @@ fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node:
 mod tests {
     use super::*;
     use crate::nimsforest::stream_status::StreamStatus;
+    use crate::servers::engine::nimsforest::stream_names::HELD;
 
     #[test]
     fn app_switchover_picks_the_first_node_with_current_replicas_of_all_streams() {
@@ -153,5 +155,9 @@ mod tests {
         );
         assert_eq!(select_successor(&stream_state([("n2", false), ("n3", false)]), "n1"), None);
         assert_eq!(select_successor(&NimsforestStreamAndConsumerState::default(), "n1"), None);
+
+        let mut with_queue = stream_state([("n2", true), ("n3", true)]);
+        with_queue.streams.retain(|stream| stream.name != HELD);
+        assert_eq!(select_successor(&with_queue, "n1").as_deref(), Some("n2"), "the queue has no {HELD}");
     }
 }

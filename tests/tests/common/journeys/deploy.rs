@@ -16,6 +16,7 @@ use futures::StreamExt as _;
 use serde_json::{Value, json};
 
 use super::agreement::Journey;
+use super::external::node_with_role;
 use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
 use super::interrupted::{KillStage, follow_doctor, kill_at};
 
@@ -44,7 +45,9 @@ pub(super) fn deployments_lose_no_payment(journey: &mut Journey) {
     let publisher = start_external_publisher(forest);
 
     let pids = engine_pids(forest);
+    let active = node_with_role(forest, "active");
     let changed = deploy(forest, &script(2)).assert_exit_code(0);
+    assert_ne!(node_with_role(forest, "active").id, active.id, "NimsForest should switch over");
     assert_eq!(changes(&changed), ["change scripts/orders.lua", "restart NimsForest"]);
     assert_eq!(running_version(forest), 2);
     assert!(

@@ -32,7 +32,5 @@ impl Colour {
 
 /// Returns whether `stream` supports colour and the user has not disabled it (<https://no-color.org>).
 pub(super) fn is_enabled(stream: &impl IsTerminal, env: &EnvironmentVariables) -> bool {
-    stream.is_terminal()
-        && env.get("NO_COLOR").is_none()
-        && env.get("TERM").is_some_and(|term| term != "dumb")
+    super::terminal::takes_escapes(stream, env) && env.get("NO_COLOR").is_none()
 }

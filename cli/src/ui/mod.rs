@@ -110,6 +110,7 @@ pub struct Ui {
     /// Whether debug log lines share stderr, which rules out spinners.
     verbose: bool,
     stderr_is_terminal: bool,
+    stderr_takes_escapes: bool,
     stdout_has_colour: bool,
     spinners: SharedSpinners,
     interrupt_state: CtrlCHandlerState,
@@ -140,6 +141,7 @@ impl Ui {
             quiet: global.quiet,
             verbose: global.verbose,
             stderr_is_terminal: io::stderr().is_terminal(),
+            stderr_takes_escapes: terminal::takes_escapes(&io::stderr(), env),
             stdout_has_colour: colour::is_enabled(&io::stdout(), env),
             spinners: SharedSpinners::default(),
             interrupt_state: CtrlCHandlerState::new(args),
@@ -219,7 +221,7 @@ impl Ui {
     pub fn progress(&self) -> ProgressReporter {
         let mode = if self.is_machine_readable() || self.quiet {
             ProgressDisplayMode::Silent
-        } else if self.stderr_is_terminal && !self.verbose {
+        } else if self.stderr_takes_escapes && !self.verbose {
             ProgressDisplayMode::Spinners(self.spinners.clone())
         } else {
             ProgressDisplayMode::Lines

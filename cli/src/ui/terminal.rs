@@ -1,6 +1,6 @@
 //! The width and the colours to which output is fitted.
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::colour::Colour;
 #[cfg(test)]
 use super::text::Text;
+use crate::host::environment::EnvironmentVariables;
 
 /// The narrowest terminal to which text is fitted. A serial console reports a width of 0.
 const MIN_WIDTH: u16 = 30;
@@ -47,6 +48,11 @@ impl Layout {
 
 pub(super) fn set_stderr_colour(has_colour: bool) {
     STDERR_HAS_COLOUR.store(has_colour, Ordering::Relaxed);
+}
+
+/// Returns whether `stream` is a terminal that understands escape sequences, which colours and spinners need.
+pub(super) fn takes_escapes(stream: &impl IsTerminal, env: &EnvironmentVariables) -> bool {
+    stream.is_terminal() && env.get("TERM").is_some_and(|term| term != "dumb")
 }
 
 /// Returns the number of columns of `stream`, or `None` if it is no terminal. A pipe gets whole lines, so that they can be

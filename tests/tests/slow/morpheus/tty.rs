@@ -33,6 +33,7 @@ fn forest_is_planted_grown_watched_and_torn_down_on_a_terminal() {
     ctrl_c_in_cluster_creation_prints_resume_and_undo_commands_and_a_rerun_leaves_no_spinner(&cli);
     terminal_output_is_coloured_unless_no_color_is_set(&cli);
     grow_asks_for_confirmation(&cli);
+    dumb_terminal_gets_progress_lines(&cli);
     status_watch_shows_changes_until_ctrl_c(&cli);
     teardown_asks_for_the_name_of_the_forest(&cli);
 }
@@ -114,6 +115,13 @@ fn grow_asks_for_confirmation(cli: &LocalForestCliFixture) {
         assert_eq!(status.code(), Some(code), "{screen}");
         cli.wait_until_healthy("grove", nodes);
     }
+}
+
+fn dumb_terminal_gets_progress_lines(cli: &LocalForestCliFixture) {
+    let mut restart = cli.raw_command(&["node", "restart", "grove", "grove-node-3", "--yes"]);
+    let (status, screen) = PtySession::start(restart.env("TERM", "dumb")).wait_with_output();
+    assert_eq!(status.code(), Some(0), "{screen}");
+    assert!(screen.contains("restarting the engine"), "{screen}");
 }
 
 fn status_watch_shows_changes_until_ctrl_c(cli: &LocalForestCliFixture) {

@@ -58,8 +58,9 @@ pub(crate) async fn stream_journals(
     if failures.is_empty() {
         return Ok(());
     }
-    let message = failures.join("; ");
-    Err(CliError::with_remedy(Reason::SshFailed, message))
+    let next =
+        "if that machine may be down, run `morpheus doctor FOREST`; otherwise fix the error that ssh reports";
+    Err(CliError::new(Reason::SshFailed, failures.join("; ")).or_next(next))
 }
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.

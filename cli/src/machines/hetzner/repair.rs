@@ -30,7 +30,6 @@ impl HetznerProvider {
 
         let mut drift = self.find_leftovers(forest).await;
         for (node, condition) in record.present_members().zip(conditions) {
-            let advice = silent_machine_advice(&record.id, node);
             match condition {
                 ServerCondition::Working => {}
                 ServerCondition::WithoutStore => drift.without_store.push(node.clone()),
@@ -38,11 +37,16 @@ impl HetznerProvider {
                 ServerCondition::PoweredOff => {
                     drift.powered_off.push(node.clone());
                     drift.stopped.push(node.clone());
-                    drift.notes.push(format!("the server of {node} is off; let `morpheus node repair {}` {advice}", record.id));
+                    drift.notes.push(format!(
+                        "the server of {node} is off; if it does not come back when it is powered on, \
+                         `morpheus doctor {}` shows how to go on without it",
+                        record.id
+                    ));
                 }
                 ServerCondition::Silent(error) => drift.notes.push(format!(
                     "{node} is not rebuilt, because it may hold a store: {error}; check it in the Hetzner Cloud Console, \
-                     and {advice}"
+                     and {}",
+                    silent_machine_advice(&record.id, node)
                 )),
             }
         }

@@ -124,8 +124,8 @@ pub(super) fn restarted_survivor_needs_a_restore(journey: &mut Journey) {
         let engine = format!("--engine-binary {}", nats::server().display());
         forest.run_ok(&format!("{command} {}", if command.contains("restore") { &engine } else { "" }));
     }
-    // The user's key was deleted with the user.
-    forest.run_ok("user remove grove probe");
+    // The user was removed after the backup, so it does not come back.
+    assert_eq!(forest.run("user show grove probe").json()["error"]["reason"], "user_unknown");
     forest.apply("").assert_exit_code(0);
 }
 

@@ -209,7 +209,7 @@ fn live_check_cleans_up_after_ctrl_c_but_keeps_what_others_created_meanwhile(fix
     let firewall =
         json!({"id": 2, "name": "morpheus-grove", "labels": labels, "rules": [], "applied_to": []});
     fixture.cloud.api.project().table("firewalls").insert(2, firewall.clone());
-    expected[1].push(firewall);
+    expected[RESOURCE_KINDS.iter().position(|kind| *kind == "firewalls").unwrap()].push(firewall);
 
     process::signal(check.id(), Signal::INT);
 

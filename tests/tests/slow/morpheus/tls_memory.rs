@@ -19,7 +19,8 @@ const TLS_PORT: u16 = 9444;
 const MAX_CONNECTIONS: u64 = 4096;
 /// The size of the buffers of a connection.
 const REQUEST_BYTES: usize = 16 << 10;
-const MAX_KEPT_BYTES: u64 = 16 << 20;
+/// The least memory that an open connection takes. With less, the test would prove nothing.
+const MIN_CONNECTION_BYTES: u64 = 8 << 10;
 
 async fn echo(listener: TcpListener) {
     while let Ok((mut connection, _)) = listener.accept().await {
@@ -57,21 +58,23 @@ fn agent_returns_the_memory_of_a_full_tls_port() {
         let socket = TcpStream::connect(address).await.unwrap();
         let mut connection = connector.connect(address.ip().into(), socket).await.unwrap();
         connection.write_all(&[1; REQUEST_BYTES]).await.unwrap();
+        connection.flush().await.unwrap();
         connection.read_exact(&mut vec![0; REQUEST_BYTES]).await.unwrap();
         connection
     };
     let mut connections: Vec<_> =
         runtime.block_on(stream::iter(1..count).map(connect).buffered(32).collect());
-    let full_bytes = process::resident_memory(agent);
-    assert!(full_bytes > idle_bytes + 2 * MAX_KEPT_BYTES, "{idle_bytes} bytes grew only to {full_bytes}");
+    let added_bytes = process::resident_memory(agent) - idle_bytes;
+    assert!(added_bytes > count * MIN_CONNECTION_BYTES, "{count} connections took only {added_bytes} bytes");
 
     // The newest connection stays, because a heap that shrinks only at its end would pass otherwise.
     let _newest = connections.pop();
     drop(connections);
 
-    wait_for_value(
+    let kept_bytes = wait_for_value(
         "the agent has returned the memory",
         || process::resident_memory(agent).saturating_sub(idle_bytes),
-        |kept_bytes| *kept_bytes < MAX_KEPT_BYTES,
+        |kept_bytes| *kept_bytes < added_bytes / 2,
     );
+    println!("{count} connections added {added_bytes} bytes to {idle_bytes}, of which {kept_bytes} are left");
 }

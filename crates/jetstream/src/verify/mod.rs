@@ -60,8 +60,9 @@ const MAX_FRUITLESS_ATTEMPTS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The details of a stream that cannot be read.
-const COUNTS_ONLY: &str = "the message counts were compared, but not the contents";
-const SEQUENCES_ONLY: &str = "the sequence numbers of unread messages were compared, but not the contents";
+const COUNTS_ONLY: &str = "reading would consume its messages, so only their counts were compared";
+const SEQUENCES_ONLY: &str =
+    "reading would consume its messages, so only their sequence numbers were compared";
 
 /// The streams to verify, and the response to a divergence.
 #[derive(Debug, Clone, Copy)]

@@ -70,10 +70,10 @@ install_python_packages() {
 # install_node_clients: installs the locked packages of tests/clients into .tools/nats-js, and again whenever they change.
 install_node_clients() {
     ! cmp -s tests/clients/package-lock.json .tools/nats-js/package-lock.json || return 0
-    require npm npm
+    command -v npm >/dev/null || fail "npm is missing; install Node.js 26 from https://nodejs.org and try again"
     mkdir "$staging/nats-js"
     cp tests/clients/package.json tests/clients/package-lock.json "$staging/nats-js"
-    (cd "$staging/nats-js" && npm ci --ignore-scripts --no-audit --no-fund --loglevel error --cache ../npm-cache >&2)
+    (cd "$staging/nats-js" && npm ci --engine-strict --ignore-scripts --no-audit --no-fund --loglevel error --cache ../npm-cache >&2)
     rm -rf .tools/nats-js
     mv "$staging/nats-js" .tools/nats-js
     log "installed .tools/nats-js"

@@ -48,7 +48,7 @@ jobs:
     timeout-minutes: 90
     container:
       # The virtual machines use Debian's User-Mode Linux kernel, and the tests create namespaces and mounts.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 4g
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
@@ -63,6 +63,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with:
           init-shell: none
+      - if: startsWith(matrix.target, 'test-slow')
+        uses: actions/setup-node@8fccf151e3ba8038c300f83b40c8fd1e94f9c5ce # v7.2.0
+        with:
+          node-version: 26
       - run: make ${{ matrix.target }}
       - name: Upload the consoles and journals of failed virtual machines
         if: failure()

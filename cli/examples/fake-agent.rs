@@ -47,8 +47,12 @@ async fn main() -> ExitCode {
     }
 }
 
-fn log_and_exit_code(text: &str, code: u8) -> ExitCode {
+fn log(text: &str) {
     let _ = writeln!(std::io::stderr(), "{} ERROR {text}", jiff::Timestamp::now());
+}
+
+fn log_and_exit_code(text: &str, code: u8) -> ExitCode {
+    log(text);
     ExitCode::from(code)
 }
 
@@ -80,7 +84,7 @@ async fn run() -> AnyResult<ExitCode> {
     serve(&config.string_at("listen.monitor"), move || varz.clone())?;
     let health_address = config.string_at("listen.health");
     serve(&health_address, move || health_body(&config, engine_pid))?;
-    log_and_exit_code("fake agent is up", 0);
+    log("fake agent is up");
     term.recv().await;
     kill_process(to_pid(engine_pid), Signal::TERM)?;
     Ok(ExitCode::SUCCESS)

@@ -5,9 +5,6 @@
 const { readFileSync } = require("node:fs");
 const { setTimeout: delay } = require("node:timers/promises");
 const WebSocket = require("ws");
-
-// Older versions of Node.js lack this global.
-globalThis.crypto ??= require("node:crypto").webcrypto;
 const { connect, nkeyAuthenticator, wsconnect } = require("@nats-io/transport-node");
 
 async function main(urls, seedFile, caFile, subject) {

@@ -1,6 +1,5 @@
 //! Writes signed entries and tombstones to the registry of the test forest `grove`, whether it is open or closed.
 
-use std::convert::Infallible;
 use std::path::Path;
 
 use forest_core::keys::{NodeKey, OperatorKey};
@@ -56,7 +55,7 @@ fn update(path: &Path, change: impl Fn(&Registry, ForestDocument, &OperatorKey) 
     let change = |before: &Registry| {
         let document = read_document(share, "grove");
         let operator = document.open_key.clone().unwrap_or_else(|| OPERATOR_KEY.clone());
-        Ok::<_, Infallible>(change(before, document, &operator))
+        Ok::<_, !>(change(before, document, &operator))
     };
     let owner = ProcessIdentity::current("test");
     let options = FileUpdateOptions::default();

@@ -53,7 +53,7 @@ impl TlsFront {
 
 fn load_acceptor(dir: &Path) -> anyhow::Result<TlsAcceptor> {
     let chain = vec![CertificateDer::from_pem_file(dir.join(CERTIFICATE_FILE))?];
-    let config = ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    let config = ServerConfig::builder_with_provider(forest_basics::http::crypto_provider())
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(chain, PrivateKeyDer::from_pem_file(dir.join(KEY_FILE))?)?;

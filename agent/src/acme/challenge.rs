@@ -3,7 +3,6 @@
 //! The answer is the token followed by the thumbprint of the account key, so it needs no record of any order. It is of use
 //! only to a holder of that key.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -41,7 +40,7 @@ pub(super) async fn serve(
     ports: &ApplicationPorts,
     address: SocketAddr,
     observed: watch::Receiver<ObservedNodeState>,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let port = ports.open(ApplicationPortKind::Http, address)?;
     let app = router(move || goal::account_key(&observed.borrow()).cloned());
     port.serve(|connection| listener::serve_connection(connection, app.clone(), None, TIMEOUTS).map(drop))

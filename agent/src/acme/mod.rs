@@ -18,7 +18,6 @@ mod order;
 mod readiness;
 pub mod schedule;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,7 +89,7 @@ impl AcmeService {
     }
 
     /// Serves port 80, and sets `port_fault` while that is impossible.
-    async fn answer_challenges(&self, port_fault: &watch::Sender<Option<Fault>>) -> Infallible {
+    async fn answer_challenges(&self, port_fault: &watch::Sender<Option<Fault>>) -> ! {
         let address = SocketAddr::new(self.settings.ingress_listen().client.ip(), ACME_CHALLENGE_PORT);
         let poller = Poller::without_timeout(CHECK_INTERVAL);
         loop {
@@ -107,7 +106,7 @@ impl AcmeService {
         }
     }
 
-    async fn keep_certificate(&self, port_fault: &watch::Sender<Option<Fault>>) -> Infallible {
+    async fn keep_certificate(&self, port_fault: &watch::Sender<Option<Fault>>) -> ! {
         let file = self.state_file();
         let mut state =
             tokio::task::spawn_blocking(move || file.read()).await.ok().flatten().unwrap_or_default();

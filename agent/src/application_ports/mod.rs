@@ -9,7 +9,6 @@
 pub mod balancer_check;
 pub mod inheritance;
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -150,7 +149,7 @@ impl ApplicationPort {
     ///
     /// # Errors
     /// Fails if the socket cannot be registered with the current runtime, or removed from it.
-    pub async fn serve<F>(self, serve: impl Fn(AcceptedConnection) -> F) -> io::Result<Infallible>
+    pub async fn serve<F>(self, serve: impl Fn(AcceptedConnection) -> F) -> io::Result<!>
     where
         F: Future<Output = ()> + Send + 'static,
     {

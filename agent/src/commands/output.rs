@@ -83,7 +83,7 @@ pub(super) fn print_output(common: &CommonArgs, value: &impl Serialize, render: 
 /// Returns an empty table without borders, whose cells are styled only if `colour` is set.
 pub(super) fn styled_table(colour: bool) -> Table {
     let mut table = Table::new();
-    table.load_preset(NOTHING);
+    table.load_style(NOTHING);
     if colour {
         table.enforce_styling();
     } else {
@@ -100,7 +100,7 @@ pub(super) fn render_table<const N: usize>(
     rows: impl Iterator<Item = [String; N]>,
 ) -> String {
     let mut table = Table::new();
-    table.load_preset(NOTHING).set_header(headers.map(str::to_uppercase));
+    table.load_style(NOTHING).set_header(headers.map(str::to_uppercase));
     table.add_rows(rows.map(|row| row.map(|cell| cell.replace(char::is_control, "?")))).trim_fmt()
 }
 

@@ -1,7 +1,6 @@
 //! The daemon's end of the control socket. Each connection has its own task, so no command can delay another one or
 //! the reconciler.
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -28,7 +27,7 @@ const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves the control socket until the future is dropped, which also cancels all operations. The socket is created
 /// again if its file is lost. A failure is logged and retried, because the node works without the socket.
-pub async fn serve(daemon: DaemonHandles) -> Infallible {
+pub async fn serve(daemon: DaemonHandles) -> ! {
     let mut connections = JoinSet::new();
     let mut last_error = None;
     let retries = Poller::without_timeout(SOCKET_CHECK_INTERVAL);

@@ -1,7 +1,6 @@
 //! Tests of the client, the server and the operations together. The test plays the part of the reconciler.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
@@ -54,7 +53,7 @@ struct TestDaemon {
     handles: DaemonHandles,
     status_updates: watch::Sender<Arc<NodeStatus>>,
     signals: (mpsc::UnboundedSender<StopOrReloadSignal>, mpsc::UnboundedReceiver<StopOrReloadSignal>),
-    server: JoinHandle<Infallible>,
+    server: JoinHandle<!>,
 }
 
 impl TestDaemon {

@@ -2,7 +2,6 @@
 //! share. The metrics and the views of the streams and of the whole forest may wait for servers or other agents.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -160,7 +159,7 @@ async fn get_metrics(State(state): State<HealthHandlerState>, caller: HttpCaller
             own
         }),
     );
-    (headers, Body::from_stream(stream::iter(pieces.map(Ok::<_, Infallible>)))).into_response()
+    (headers, Body::from_stream(stream::iter(pieces.map(Ok::<_, !>)))).into_response()
 }
 
 /// `GET /targets`: the health ports of all nodes, in the format of Prometheus's HTTP service discovery.

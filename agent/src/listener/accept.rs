@@ -1,7 +1,6 @@
 //! The accept loop of a port, which runs a task for each connection and evicts one when the port is full.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -79,11 +78,7 @@ impl ConnectionTasks {
     }
 
     /// Runs `serve` in a task for each new connection, and aborts the tasks that the limits evict.
-    pub async fn accept<F>(
-        &mut self,
-        listener: &TcpListener,
-        serve: impl Fn(AcceptedConnection) -> F,
-    ) -> Infallible
+    pub async fn accept<F>(&mut self, listener: &TcpListener, serve: impl Fn(AcceptedConnection) -> F) -> !
     where
         F: Future<Output = ()> + Send + 'static,
     {

@@ -72,7 +72,7 @@ impl ClientCertVerifier for KeyPossessionVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let algorithms = forest_basics::http::crypto_provider().signature_verification_algorithms;
         verify_tls13_signature(message, certificate, signature, &algorithms)
     }
 
@@ -86,5 +86,5 @@ pub(super) fn certified_key(node: &NodeId, key: &NodeKey) -> anyhow::Result<Cert
     let ServerCertificate { certificate, key, .. } = key.issue_agent_certificate(node, Timestamp::now())?;
     let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())?;
     let key = PrivateKeyDer::from_pem_slice(key.expose().as_bytes())?;
-    Ok(CertifiedKey::from_der(vec![certificate], key, &rustls::crypto::ring::default_provider())?)
+    Ok(CertifiedKey::from_der(vec![certificate], key, &forest_basics::http::crypto_provider())?)
 }

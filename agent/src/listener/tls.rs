@@ -81,7 +81,7 @@ impl TlsAcceptorCache {
 
     fn build_configs(&self, key: &NodeKey) -> anyhow::Result<ServerConfigs> {
         let certificate = Arc::new(SingleCertAndKey::from(certified_key(&self.node, key)?));
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = forest_basics::http::crypto_provider();
         // With TLS 1.2, a caller would choose the first bytes that the identity key signs.
         let builder = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?;

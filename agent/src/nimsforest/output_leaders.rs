@@ -15,7 +15,6 @@
 //! the leader of `RIVER` off that node ([`super::leader_evacuation`]).
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -93,7 +92,7 @@ impl<'a> OutputLeaderKeeper<'a> {
     }
 
     /// Serves a NimsForest that is operational.
-    pub(super) async fn run(mut self) -> Infallible {
+    pub(super) async fn run(mut self) -> ! {
         let poller = Poller::without_timeout(CHECK_INTERVAL);
         loop {
             let Err(err) = self.watch_leaders().await;
@@ -102,7 +101,7 @@ impl<'a> OutputLeaderKeeper<'a> {
         }
     }
 
-    async fn watch_leaders(&mut self) -> anyhow::Result<Infallible> {
+    async fn watch_leaders(&mut self) -> anyhow::Result<!> {
         // The subscription outlasts failed queries, because a standby node stops at once if there is none.
         let nats = self.connect().await?;
         let mut notices = nats.client().subscribe(STOP_NOTICE_SUBJECT).await?;

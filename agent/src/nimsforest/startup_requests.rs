@@ -8,7 +8,6 @@
 //! reads, and passes the leader's response on to that subject.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -31,8 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Watches the starting NimsForest whose server has these addresses, until the future is dropped.
-pub(super) async fn resend_unanswered(client_address: SocketAddr, monitor_address: SocketAddr) -> Infallible {
-    let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return std::future::pending().await };
+pub(super) async fn resend_unanswered(client_address: SocketAddr, monitor_address: SocketAddr) -> ! {
+    let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { std::future::pending::<!>().await };
     let mut client = CachedNatsClient::default();
     // The server keeps listing a lost request after the agent has answered it.
     let mut answered = BTreeSet::new();

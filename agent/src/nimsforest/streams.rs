@@ -6,7 +6,6 @@
 //! the forest has one, and NimsForest must be stopped or about to stop. [`super::plan`] and the step `engine` ensure
 //! this.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
@@ -192,7 +191,7 @@ pub async fn delete_observers(nats: &NatsClient) -> NatsResult<Vec<String>> {
 ///
 /// A restarted server admits clients only after a message from that leader, whose first heartbeat comes up to two seconds
 /// after its last entry. The entry here resumes `decomposer` while that is not paused, and so changes nothing.
-pub(super) async fn prompt_meta_leader(nats: &NatsClient) -> Infallible {
+pub(super) async fn prompt_meta_leader(nats: &NatsClient) -> ! {
     let subject = format!("CONSUMER.PAUSE.{HUMUS}.{DECOMPOSER}");
     let poller = Poller::without_timeout(PROMPT_INTERVAL);
     loop {

@@ -2,7 +2,6 @@
 //! the leaders of its output streams kept on its node. It stops the process if an operation suspends it, its observers are
 //! gone or its work has stalled. The usual start follows.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -130,7 +129,7 @@ async fn serve_run(
     context: &NodeContext,
     gatherer: &StreamInventoryGatherer,
     events: &mpsc::UnboundedSender<String>,
-) -> Infallible {
+) -> ! {
     let mut observed = context.observed.clone();
     let address = wait_for_client_address(&observed, pid).await;
     wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)).await;

@@ -117,7 +117,7 @@ impl ConnectionHandler {
         let key = PrivateKeyDer::from_pem_slice(pem).ok().context("the certificate has no private key")?;
 
         // No protocol is offered through ALPN, because the application's is unknown. HTTP clients then use HTTP/1.1.
-        let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        let tls = ServerConfig::builder_with_provider(forest_basics::http::crypto_provider())
             .with_safe_default_protocol_versions()?
             .with_no_client_auth()
             .with_single_cert(chain, key)

@@ -85,7 +85,7 @@ pub(crate) fn parse_requirements(bytes: &[u8]) -> Result<BinaryPlatformRequireme
     let architecture = match header.e_machine(endian) {
         EM_X86_64 => CpuArchitecture::X86,
         EM_AARCH64 => CpuArchitecture::Arm,
-        other => return Err(ElfError::UnsupportedMachine(other)),
+        other => return Err(ElfError::UnsupportedMachine(other.0)),
     };
 
     for segment in header.program_headers(endian, bytes)? {

@@ -102,7 +102,6 @@ pub(crate) fn client_ca(document: &ForestDocument) -> Option<String> {
 
 /// Returns the TLS configuration of a client that trusts the ingress servers of `document`.
 pub(crate) fn client_tls_config(document: &ForestDocument) -> ClientConfig {
-    http::install_crypto_provider();
     let supplied = document.supplied_certificate.as_ref();
     let ca = client_ca(document);
     // rustls has no other way to accept a self-signed certificate that is marked as a CA.
@@ -110,16 +109,15 @@ pub(crate) fn client_tls_config(document: &ForestDocument) -> ClientConfig {
     let pinned =
         self_signed.and_then(|supplied| http::pinned_tls_config(parse_pem(&supplied.chain).first()?).ok());
     pinned.unwrap_or_else(|| {
-        ClientConfig::builder().with_root_certificates(root_store(ca.as_deref())).with_no_client_auth()
+        http::tls_client_builder().with_root_certificates(root_store(ca.as_deref())).with_no_client_auth()
     })
 }
 
 /// Returns the TLS configuration of a client that trusts only the operating system's roots and `acme.roots`.
 pub(crate) fn acme_tls_config(acme: &AcmeSpec) -> ClientConfig {
-    http::install_crypto_provider();
     let mut roots = root_store(None);
     roots.add_parsable_certificates(parse_pem(acme.roots.as_deref().unwrap_or_default()));
-    ClientConfig::builder().with_root_certificates(roots).with_no_client_auth()
+    http::tls_client_builder().with_root_certificates(roots).with_no_client_auth()
 }
 
 /// Returns whether the first certificate in the PEM text `chain` is its own issuer.
@@ -196,7 +194,7 @@ fn verify(
     ca: Option<&str>,
     hosts: &[String],
 ) -> Result<ValidityPeriod, CertificateProblem> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = http::crypto_provider();
     let chain = parse_pem(chain);
     let (certificate, intermediates) = chain.split_first().ok_or(CertificateProblem::NoCertificate)?;
     let key =

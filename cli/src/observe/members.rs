@@ -5,7 +5,6 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::Duration;
 
@@ -322,7 +321,7 @@ impl LocatedForest<'_> {
         decide: impl Fn(&[NodeProbeResult]) -> Result<R, E>,
     ) -> Result<R, E> {
         let targets: BTreeMap<_, _> = targets.iter().map(|target| (target.node.clone(), target)).collect();
-        let ask = async |node: &NodeId| Ok::<_, Infallible>(self.provider.http().probe(targets[node]).await);
+        let ask = async |node: &NodeId| Ok::<_, !>(self.provider.http().probe(targets[node]).await);
         let wait = MemberWait { members: &Vec::from_iter(targets.keys().cloned()), timeout };
         let decision = wait.until(ask, |responses| {
             let decision = decide(&Vec::from_iter(responses.answers().map(|(_, probe)| probe.clone())));

@@ -65,7 +65,7 @@ pub(crate) fn parse_timestamp(line: &str) -> Option<Timestamp> {
     }
     let text = format!("{}T{}", fields.next()?.replace('/', "-"), fields.next()?);
     let local: DateTime = text.parse().ok()?;
-    local.to_zoned(TimeZone::system()).ok().map(|zoned| zoned.timestamp())
+    local.to_zoned_datetime(TimeZone::system()).ok().map(|zoned| zoned.timestamp())
 }
 
 /// Parses the value of `--since`: a timestamp, or a duration before `now`.
@@ -105,8 +105,11 @@ mod tests {
     fn timestamps_of_agent_and_nats_server_log_lines_are_parsed() {
         let expected = "2026-11-22T20:16:55.123456Z".parse().ok();
         assert_eq!(parse_timestamp("2026-11-22T20:16:55.123456Z  INFO started"), expected);
-        let local =
-            "2026-11-22T20:16:55.123456".parse::<DateTime>().unwrap().to_zoned(TimeZone::system()).unwrap();
+        let local = "2026-11-22T20:16:55.123456"
+            .parse::<DateTime>()
+            .unwrap()
+            .to_zoned_datetime(TimeZone::system())
+            .unwrap();
         assert_eq!(
             parse_timestamp("[12] 2026/11/22 20:16:55.123456 [INF] Starting"),
             Some(local.timestamp())

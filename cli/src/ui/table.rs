@@ -127,7 +127,7 @@ impl Table {
     /// Returns the heading and each row with their first `count` cells, each of which is padded to the start of the next.
     fn align(&self, count: usize) -> Vec<String> {
         let mut table = comfy_table::Table::new();
-        table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+        table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
         table.set_header(self.headings.iter().take(count).map(|name| name.to_uppercase()));
         table.add_rows(self.rows.iter().map(|row| row.iter().take(count)));
         for column in table.column_iter_mut() {

@@ -11,10 +11,13 @@ use std::time::Duration;
 
 use reqwest::{Certificate, Client, ClientBuilder, Response, redirect};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, PeerIncompatible, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, PeerIncompatible, SignatureScheme,
+    WantsVerifier,
+};
 use url::{Host, Url};
 
 /// Whether a client sends its requests through a proxy.
@@ -97,7 +100,7 @@ pub fn pinned_tls_config(certificate: &CertificateDer<'_>) -> Result<ClientConfi
 /// # Errors
 /// Fails if the cryptography provider lacks TLS 1.3.
 pub fn public_key_tls_config(spki: Vec<u8>) -> Result<ClientConfig, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = crypto_provider();
     let verifier = PublicKeyVerifier { spki, algorithms: provider.signature_verification_algorithms };
     let config =
         ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&rustls::version::TLS13])?;
@@ -158,11 +161,25 @@ pub fn plain_client(timeout: Duration) -> Result<Client, reqwest::Error> {
     client_builder(ProxyPolicy::Direct, TrustRoots::Empty).timeout(timeout).build()
 }
 
-/// Installs the process-wide cryptography provider of rustls, without which reqwest panics. [`client_builder`] calls
-/// this, so only a program that may first use TLS in another way needs to.
+/// Returns the cryptography of every TLS connection.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it builds with only a C compiler")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Makes [`crypto_provider`] the process's default, without which reqwest panics. [`client_builder`] calls this, so only
+/// a program that may first use TLS through another library needs to.
 pub fn install_crypto_provider() {
     // This fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = Arc::unwrap_or_clone(crypto_provider()).install_default();
+}
+
+/// Starts the TLS configuration of a client.
+#[must_use]
+pub fn tls_client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    let builder = ClientConfig::builder_with_provider(crypto_provider());
+    builder.with_safe_default_protocol_versions().expect("ring supports the default versions")
 }
 
 /// The reason why [`read_body`] failed.

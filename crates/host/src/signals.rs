@@ -8,7 +8,6 @@
 //! spawned inside [`with_signals_unblocked`]. A signal that arrives during that moment goes to a handler, which
 //! produces the same request as the queue would.
 
-use std::convert::Infallible;
 use std::ffi::{CString, OsString};
 use std::io;
 use std::os::fd::OwnedFd;
@@ -144,12 +143,12 @@ async fn next_request(queue: &AsyncFd<SignalFd>) -> io::Result<StopOrReloadSigna
 /// Replaces this process with `binary`, with the signals still blocked and `stdin` as its standard input. Returns only
 /// on failure.
 pub fn exec_replace(binary: &Path, args: impl IntoIterator<Item = OsString>, stdin: OwnedFd) -> io::Error {
-    let run = || -> io::Result<Infallible> {
+    let run = || -> io::Result<!> {
         let binary = CString::new(binary.as_os_str().as_bytes())?;
         let args = args.into_iter().map(|arg| CString::new(arg.as_bytes()));
         let args: Vec<_> = std::iter::once(Ok(binary.clone())).chain(args).collect::<Result<_, _>>()?;
         rustix::stdio::dup2_stdin(stdin)?;
-        Ok(nix::unistd::execv(&binary, &args)?)
+        nix::unistd::execv(&binary, &args).map_err(io::Error::from)
     };
     let Err(err) = run();
     err

@@ -19,7 +19,6 @@
 //!
 //! ```
 //! use std::collections::BTreeSet;
-//! use std::convert::Infallible;
 //! use std::path::Path;
 //!
 //! use forest_shared_file::{
@@ -53,7 +52,7 @@
 //!     }
 //! }
 //!
-//! fn add_name(share: &Path, name: &str) -> Result<(), FileUpdateError<Infallible>> {
+//! fn add_name(share: &Path, name: &str) -> Result<(), FileUpdateError<!>> {
 //!     let backend = FsRegistryBackend::open(share, None)?;
 //!     let owner = ProcessIdentity::current(name);
 //!     let timeouts = RegistryTimeouts::default();

@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use async_nats::ConnectOptions;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use rustls::{ClientConnection, RootCertStore, StreamOwned};
 use serde::Deserialize;
 
 use super::STEP_TIMEOUT;
@@ -79,10 +79,8 @@ impl ExternalLogin {
         for certificate in CertificateDer::pem_file_iter(&self.ca_file)? {
             roots.add(certificate?)?;
         }
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let config =
+            forest_basics::http::tls_client_builder().with_root_certificates(roots).with_no_client_auth();
         let socket = TcpStream::connect(url.split_once("://").context("the URL has no scheme")?.1)?;
         socket.set_read_timeout(Some(STEP_TIMEOUT))?;
         socket.set_nodelay(true)?;

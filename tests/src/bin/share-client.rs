@@ -8,7 +8,6 @@
 //!   in milliseconds. `MODE` is `together` for group commit, or `alone` for one write per node.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its results are read by a test")]
 
-use std::convert::Infallible;
 use std::io::Read as _;
 use std::path::Path;
 use std::process::ExitCode;
@@ -68,9 +67,8 @@ fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
     for number in 0..count.parse::<u32>()? {
         let node = format!("{label}-{number}").parse()?;
         loop {
-            let change = |registry: &Registry| {
-                Ok::<_, Infallible>(add_tombstone(registry, &forest, &node, SystemClock.now()))
-            };
+            let change =
+                |registry: &Registry| Ok::<_, !>(add_tombstone(registry, &forest, &node, SystemClock.now()));
             // Reopen the directory on every attempt, because the agent may have remounted the share.
             let backend = FsRegistryBackend::open(dir, Some(Arc::clone(&queue)));
             let result = backend.map_err(anyhow::Error::from).and_then(|backend| {

@@ -160,7 +160,7 @@ fn tls_config(key: &NodeKey, node: &str) -> Option<Arc<ServerConfig>> {
     let issued = key.issue_agent_certificate(&node.parse().ok()?, Timestamp::now()).ok()?;
     let certificate = CertificateDer::from_pem_slice(issued.certificate.as_bytes()).ok()?;
     let key = PrivateKeyDer::from_pem_slice(issued.key.expose().as_bytes()).ok()?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = forest_basics::http::crypto_provider();
     let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;
     config.with_no_client_auth().with_single_cert(vec![certificate], key).ok().map(Arc::new)
 }

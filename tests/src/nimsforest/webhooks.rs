@@ -50,8 +50,7 @@ pub fn tls_config_trusting(root: &str) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(root).expect("the root is invalid");
 
-    http::install_crypto_provider();
-    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    let mut config = http::tls_client_builder().with_root_certificates(roots).with_no_client_auth();
     // A resumed session would skip the verification of the node's current certificate.
     config.resumption = Resumption::disabled();
     config

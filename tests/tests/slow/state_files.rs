@@ -2,7 +2,6 @@
 //! node must recover on its own, without restarting a running server, and restore the contents as the table in
 //! `docs/reference/state.md` describes.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::PathBuf;
 
@@ -162,7 +161,7 @@ impl StateFileCorruptionFixture {
                 record.insert("created_at".to_owned(), "then".into());
                 record.insert("next_node".to_owned(), 4.into());
             });
-            Ok::<_, Infallible>(edited)
+            Ok::<_, !>(edited)
         };
         let backend = FsRegistryBackend::open(&self.grove.path("share"), None).unwrap();
         let owner = ProcessIdentity::current("cli");

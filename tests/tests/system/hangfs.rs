@@ -240,7 +240,7 @@ fn registry_update_reports_a_share_that_rejects_dot_files() {
         update(&backend, &SystemClock, &owner, &timeouts, &options, |registry: &Registry| {
             let forest = "grove".parse().unwrap();
             let node = "grove-node-1".parse().unwrap();
-            Ok::<_, std::convert::Infallible>(add_tombstone(registry, &forest, &node, SystemClock.now()))
+            Ok::<_, !>(add_tombstone(registry, &forest, &node, SystemClock.now()))
         })
     };
     fixture.fs.veto_dot_names();

@@ -65,8 +65,7 @@ impl LiveCheckCa {
         }
         anyhow::ensure!(!store.is_empty(), "the CA's roots contain no certificate");
 
-        http::install_crypto_provider();
-        let tls = ClientConfig::builder().with_root_certificates(store).with_no_client_auth();
+        let tls = http::tls_client_builder().with_root_certificates(store).with_no_client_auth();
         Ok(Self { directory: args.acme_directory.clone(), roots, tls: Arc::new(tls) })
     }
 

@@ -1,7 +1,6 @@
 //! The test tiers: which Cargo test targets each one runs, and what it needs from the machine.
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
 use crate::workspace;
@@ -96,10 +95,6 @@ impl TestTier {
             packages.extend(WEBDAV_SERVER_PACKAGES);
             packages.extend(REAL_CLIENT_PACKAGES);
             packages.push("unbound");
-            // Other builds of Node.js include npm, and conflict with Debian's package.
-            if Command::new("npm").arg("--version").output().is_err() {
-                packages.push("npm");
-            }
         }
         packages
     }

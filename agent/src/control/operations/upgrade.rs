@@ -1,6 +1,5 @@
 //! The daemon's part of an upgrade. The command has downloaded and tested the binaries, and has edited `agent.yaml`.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,7 +137,7 @@ impl ControlOperation {
             let streams = self.daemon.streams.clone();
             let read = move || {
                 let streams = streams.clone();
-                async move { Ok::<_, Infallible>(Arc::unwrap_or_clone(streams.gather_current().await)) }
+                async move { Ok::<_, !>(Arc::unwrap_or_clone(streams.gather_current().await)) }
             };
             DataGuard::check(&operation, read).await.plan().approve(options.accept_data_loss)?;
         }

@@ -1,4 +1,3 @@
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ const GET_REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
 /// A HTTP server for health port tests, with configurable connection limits and timeouts.
 struct HealthPortTestServer {
     address: SocketAddr,
-    task: tokio::task::JoinHandle<Infallible>,
+    task: tokio::task::JoinHandle<!>,
     evictions: EvictionCounts,
 }
 

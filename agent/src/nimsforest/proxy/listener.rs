@@ -1,6 +1,5 @@
 //! The proxy's listener: accepts clients up to a connection limit.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,10 +54,10 @@ pub(super) struct ProxyListener {
 impl ProxyListener {
     /// Accepts clients and relays them to `target` indefinitely. Dropping the future closes the port and all
     /// connections.
-    pub(super) async fn forward(&self, target: Option<ClientProxyTarget>) -> Infallible {
+    pub(super) async fn forward(&self, target: Option<ClientProxyTarget>) -> ! {
         let Some(target) = target else {
             self.error_tx.send_if_modified(|error| error.take().is_some());
-            return std::future::pending().await;
+            std::future::pending::<!>().await
         };
 
         let listener = self.bind_with_retry().await;

@@ -1,7 +1,6 @@
 //! Feeds one NimsForest process: finds its trees, and runs a [`TreeFeeder`] for each.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +58,7 @@ pub(super) struct FedProcess<'a> {
 }
 
 /// Feeds the operational NimsForest process `pid`, whose client port is `address`.
-pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: &NodeContext) -> Infallible {
+pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: &NodeContext) -> ! {
     let queue = context.observed.borrow().nimsforest.queue.clone();
     queue.begin_run(pid);
 
@@ -82,7 +81,7 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
 
 impl FedProcess<'_> {
     /// Sets [`Self::completion`] whenever it is unknown, and keeps trying to observe a NimsForest that could not be.
-    async fn check_assumptions(&self) -> Infallible {
+    async fn check_assumptions(&self) -> ! {
         let connect = || Sampler::connect(&self.nats, self.context.settings.listen.monitor);
         loop {
             let mut result = Poller::new(FIRST_CHECK_TIMEOUT, RETRY_INTERVAL).until(connect).await;
@@ -106,7 +105,7 @@ impl FedProcess<'_> {
         }
     }
 
-    async fn feed_trees(&self) -> Infallible {
+    async fn feed_trees(&self) -> ! {
         let share = self.context.observed.borrow().share.clone();
         let text = installed_config::read(Arc::clone(&self.context.settings), share).await;
         let config = text.as_deref().and_then(ForestYaml::parse);
@@ -120,7 +119,7 @@ impl FedProcess<'_> {
                 Poller::without_timeout(RETRY_INTERVAL).until(|| self.find_new_trees(&known_observers));
             let found = tokio::select! {
                 found = find => found.unwrap_or_default(),
-                Some(never) = trees.next() => return never,
+                Some(_) = trees.next() => unreachable!("a tree's feeder never returns"),
             };
 
             // After a partial start, the trees of forest.yaml stay subscribed, but discard what they get.
@@ -139,7 +138,7 @@ impl FedProcess<'_> {
             };
             tokio::select! {
                 () = keep_up => {}
-                Some(never) = trees.next() => return never,
+                Some(_) = trees.next() => unreachable!("a tree's feeder never returns"),
             }
         }
     }

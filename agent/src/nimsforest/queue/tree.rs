@@ -3,7 +3,6 @@
 //! An attempt fails if NimsForest exits by itself, or logs that it could not write a result. The culprit is not known then, so
 //! an event with two failed attempts is fed alone, and a third parks it.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -73,7 +72,7 @@ impl<'a> TreeFeeder<'a> {
         Self { process, reach, filter, inbox }
     }
 
-    pub(super) async fn run(self) -> Infallible {
+    pub(super) async fn run(self) -> ! {
         let poller = Poller::without_timeout(RETRY_INTERVAL);
         loop {
             let Err(err) = self.feed_until_error().await;
@@ -86,7 +85,7 @@ impl<'a> TreeFeeder<'a> {
         EventStore::river(&self.process.nats)
     }
 
-    async fn feed_until_error(&self) -> anyhow::Result<Infallible> {
+    async fn feed_until_error(&self) -> anyhow::Result<!> {
         let mut notices =
             self.process.nats.client().subscribe(format!("{NOTICE_PREFIX}{}", self.filter)).await?;
         let mut position = Position::at_beginning();

@@ -4,7 +4,6 @@
 //! A request is deleted only after NimsForest has accepted it, so a crash in between repeats that one. A planned stop waits
 //! for the deletion.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -54,7 +53,7 @@ enum DeliveryAttempt {
 }
 
 impl WebhookBacklog<'_> {
-    pub(super) async fn run(&self) -> Infallible {
+    pub(super) async fn run(&self) -> ! {
         let found_waiting = Notify::new();
         tokio::select! {
             never = self.watch(&found_waiting) => never,
@@ -63,7 +62,7 @@ impl WebhookBacklog<'_> {
     }
 
     /// Looks after the stream, reports its contents, and notifies `found_waiting` while there is something to deliver.
-    async fn watch(&self, found_waiting: &Notify) -> Infallible {
+    async fn watch(&self, found_waiting: &Notify) -> ! {
         let poller = Poller::without_timeout(POLL_INTERVAL);
         let mut client = CachedNatsClient::default();
         let mut placement = StreamPlacement::default();
@@ -91,7 +90,7 @@ impl WebhookBacklog<'_> {
         }
     }
 
-    async fn deliver(&self, found_waiting: &Notify) -> Infallible {
+    async fn deliver(&self, found_waiting: &Notify) -> ! {
         let relay = WebhookRelay::new(self.server, self.handle.clone());
         let mut client = CachedNatsClient::default();
         loop {

@@ -1,6 +1,5 @@
 //! The active node's part: it admits the requests of all nodes, and passes them to NimsForest's own webhook port.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -44,7 +43,7 @@ struct WebhookDeliverer {
 }
 
 /// Receives requests through NimsForest's server at `server` and sends them to its webhook port at `webhooks`.
-pub(super) async fn deliver(server: SocketAddr, webhooks: SocketAddr, handle: &WebhookHandle) -> Infallible {
+pub(super) async fn deliver(server: SocketAddr, webhooks: SocketAddr, handle: &WebhookHandle) -> ! {
     let poller = Poller::without_timeout(RETRY_INTERVAL);
     loop {
         let Err(err) = serve_offers(server, dial_address(webhooks), handle).await;
@@ -53,11 +52,7 @@ pub(super) async fn deliver(server: SocketAddr, webhooks: SocketAddr, handle: &W
     }
 }
 
-async fn serve_offers(
-    server: SocketAddr,
-    webhooks: SocketAddr,
-    handle: &WebhookHandle,
-) -> anyhow::Result<Infallible> {
+async fn serve_offers(server: SocketAddr, webhooks: SocketAddr, handle: &WebhookHandle) -> anyhow::Result<!> {
     let http = http::client_builder(ProxyPolicy::Direct, TrustRoots::Empty)
         .timeout(NIMSFOREST_TIMEOUT)
         .pool_idle_timeout(IDLE_CONNECTION_TTL)

@@ -31,7 +31,6 @@ mod sources;
 mod store;
 mod unfit_body;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,7 +149,7 @@ impl WebhookService {
     }
 
     /// Keeps `sources` equal to those in the `forest.yaml` with which NimsForest would start on this node.
-    async fn follow_sources(&self, sources: &watch::Sender<WebhookSources>) -> Infallible {
+    async fn follow_sources(&self, sources: &watch::Sender<WebhookSources>) -> ! {
         let poller = self.settings_poller();
         let mut known_text = Some(String::new());
         loop {
@@ -181,11 +180,7 @@ impl WebhookService {
     }
 
     /// Listens on the webhook address, and follows changes of the variable that sets it.
-    async fn accept_webhooks(
-        &self,
-        handle: &WebhookHandle,
-        sources: watch::Receiver<WebhookSources>,
-    ) -> Infallible {
+    async fn accept_webhooks(&self, handle: &WebhookHandle, sources: watch::Receiver<WebhookSources>) -> ! {
         let poller = self.settings_poller();
         let relay = WebhookRelay::new(self.settings.listen.client, handle.clone());
         let intake = WebhookIntake::new(Arc::clone(&self.settings), self.observed.clone());

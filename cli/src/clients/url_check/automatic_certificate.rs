@@ -111,8 +111,9 @@ ports: { hooks: { port: 8081, tls_port: 443, from: [any], certificate: auto } }"
         let chain = issued.certificate + &ca.route_ca_bundle();
         let chain = CertificateDer::pem_slice_iter(chain.as_bytes()).flatten().collect();
         let key = PrivateKeyDer::from_pem_slice(issued.key.expose().as_bytes()).unwrap();
-        forest_basics::http::install_crypto_provider();
-        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+        let builder = ServerConfig::builder_with_provider(forest_basics::http::crypto_provider());
+        let builder = builder.with_safe_default_protocol_versions().unwrap();
+        let config = builder.with_no_client_auth().with_single_cert(chain, key).unwrap();
 
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind((LOOPBACK[0], 0)).await.unwrap();

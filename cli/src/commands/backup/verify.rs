@@ -2,7 +2,6 @@
 //! restored without anything from the forest. `--checksums-only` runs neither, and therefore works on every system.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 
@@ -95,7 +94,7 @@ pub(super) async fn run(args: &VerifyBackupArgs, cx: &CliCommandContext<'_>) -> 
 
     let mut results = if args.checksums_only || backup.snapshots.is_empty() {
         let Ok(results) = map_concurrently(&backup.snapshots, |snapshot| {
-            Ok::<_, Infallible>(compare_checksums(repository, &snapshot.stream))
+            Ok::<_, !>(compare_checksums(repository, &snapshot.stream))
         });
         results
     } else {
@@ -118,7 +117,7 @@ fn check_metadata(
         repository.copy_checked(&stream.path(SnapshotFileKind::Metadata), stream.metadata, io::sink()).err()
     };
 
-    let Ok(faults) = map_concurrently(results, |result| Ok::<_, Infallible>(check(result)));
+    let Ok(faults) = map_concurrently(results, |result| Ok::<_, !>(check(result)));
     for (result, fault) in results.iter_mut().zip(faults) {
         if let Some(fault) = fault {
             result.problem = Some(fault.message);

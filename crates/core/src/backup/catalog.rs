@@ -3,8 +3,6 @@
 //! The document in any backup may show that a node was revoked or an operator removed, and may be all that is left of the
 //! forest. So no backup is judged until all have been read. A manifest can take megabytes, and only its outline is kept.
 
-use std::convert::Infallible;
-
 use forest_basics::fault::Fault;
 
 use super::{
@@ -132,7 +130,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         trust.operators.extend(signer.cloned());
         let ids = self.ids()?;
         let read = |id: &BackupId| self.read_backup(id, trust, inspect);
-        let Ok(mut readings) = map_concurrently(&ids, |id| Ok::<_, Infallible>(read(id)));
+        let Ok(mut readings) = map_concurrently(&ids, |id| Ok::<_, !>(read(id)));
 
         // A server may limit the connections of an account, so what it has refused is read again, one at a time.
         for (id, reading) in ids.iter().zip(&mut readings) {

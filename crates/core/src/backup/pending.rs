@@ -11,7 +11,6 @@
 //! or once the writer has emptied it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -285,7 +284,7 @@ impl<'a> PendingBackup<'a> {
                 self.require_present(path, *digest)
             };
             let damaged_path = if check.is_err() { Some(path.clone()) } else { None };
-            Ok::<_, Infallible>(damaged_path)
+            Ok::<_, !>(damaged_path)
         });
         damaged.into_iter().flatten().collect()
     }

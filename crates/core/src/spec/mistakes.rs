@@ -133,7 +133,7 @@ impl Mistakes {
             self.check_filter(&format!("{key}.republish"), source, stored.as_deref());
         }
         if let Some(source) = config["subject_transform"]["src"].as_str() {
-            let subjects = Some(stream.subjects()).filter(|_| !stream.spec.has_origin());
+            let subjects = (!stream.spec.has_origin()).then(|| stream.subjects());
             self.check_filter(&format!("{key}.subject_transform"), source, subjects.as_deref());
         }
 

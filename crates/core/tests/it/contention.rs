@@ -1,6 +1,5 @@
 //! Concurrent updaters of one directory, with the system clock and real locks.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 use std::thread;
@@ -136,7 +135,7 @@ fn update_is_reported_as_committed_if_another_writer_applied_it_just_before_it_g
             let hold_lease = |_: &Registry| {
                 lease_held.wait();
                 intent_submitted.wait();
-                Ok::<_, Infallible>(None)
+                Ok::<_, !>(None)
             };
             update(&*backend, &SystemClock, &holder, &timeouts, &create_options(), hold_lease).unwrap();
             write_marker(&*backend, &SystemClock, &holder, &timeouts, "second").unwrap();

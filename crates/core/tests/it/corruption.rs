@@ -204,7 +204,7 @@ fn registry_update_is_refused_if_the_result_would_exceed_the_read_size_limit() {
     let bulks: [Value; 2] = ["x".repeat(3 << 20).into(), vec![Value::Null; 60_000].into()];
     for bulk in bulks {
         let change = |registry: &Registry| {
-            Ok::<_, std::convert::Infallible>(edit_forest(registry, &grove(), clock.now(), |record| {
+            Ok::<_, !>(edit_forest(registry, &grove(), clock.now(), |record| {
                 record.insert("bulk".to_owned(), bulk.clone());
             }))
         };
@@ -295,7 +295,7 @@ fn empty_registry_file_without_a_backup_fails_reads_and_updates_with_an_is_empty
     let expected =
         format!("{} is empty and has no last good copy", fixture.dir().join("registry.json").display());
     let options = FileUpdateOptions::default();
-    let change = |registry: &Registry| Ok::<_, std::convert::Infallible>(Some(registry.clone()));
+    let change = |registry: &Registry| Ok::<_, !>(Some(registry.clone()));
     let err =
         update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
     assert_eq!((err.to_string(), err.reason().unwrap().code()), (expected.clone(), "registry_missing"));
@@ -357,7 +357,7 @@ fn successful_registry_read_resets_the_wait_before_a_corrupt_file_is_quarantined
             fixture.write_file("registry.json", b"[]");
             clock.advance(timeouts.lease_hold);
         }
-        Ok::<_, std::convert::Infallible>(Some(registry.clone()))
+        Ok::<_, !>(Some(registry.clone()))
     };
     let options = FileUpdateOptions::default();
     let outcome =

@@ -1,6 +1,5 @@
 //! Test fixtures: a fresh directory with a registry backend, and direct access to its files.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -162,7 +161,7 @@ pub(crate) fn write_marker(
     owner: &ProcessIdentity,
     timeouts: &RegistryTimeouts,
     name: &str,
-) -> Result<FileUpdateOutcome, FileUpdateError<Infallible>> {
+) -> Result<FileUpdateOutcome, FileUpdateError<!>> {
     let node = name.parse().unwrap();
     if is_entry_marker(name) {
         let registration = unique_registration(&grove(), name, clock.now());

@@ -89,11 +89,11 @@ fn run_updater(dir: &Path) -> ! {
             .unwrap();
     let owner = ProcessIdentity::current("updater");
     let mut output = std::io::stdout();
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
         write_marker(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &name).unwrap();
         // The write fails, and ends this process, once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }
-    unreachable!("the range is unbounded")
+    unreachable!("the process is killed first")
 }

@@ -1,7 +1,5 @@
 //! Checks the file content after complete updates. Data from other programs must be preserved byte for byte.
 
-use std::convert::Infallible;
-
 use forest_core::registry::{
     NodeLivenessResults, NodePorts, NodeRegistration, Registry, add_tombstone, diff, register,
 };
@@ -128,7 +126,7 @@ fn shared_json_file_in_a_subdirectory_is_updated_and_restored_like_the_registry_
     };
     let set = || {
         update(&*backend, &clock, &owner, &timeouts, &options, |secrets: &Registry| {
-            Ok::<_, Infallible>(add_tombstone(secrets, &grove(), &"n1".parse().unwrap(), clock.now()))
+            Ok::<_, !>(add_tombstone(secrets, &grove(), &"n1".parse().unwrap(), clock.now()))
         })
     };
     let err = set().unwrap_err();

@@ -18,7 +18,7 @@ use forest_tests::wait::wait_for_value;
 use forest_tests::{http, nats, signed};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, RootCertStore};
+use rustls::{ClientConnection, RootCertStore};
 use serde_json::{Value, json};
 
 use crate::common::cloud::{cloud_with_backing, healthy_cloud};
@@ -54,9 +54,8 @@ fn other_monitoring_sources(cloud: &SimulatedCloud) -> Vec<Value> {
 fn fetch_certificate(mut stream: TcpStream, ca_pem: &str, name: ServerName<'static>) -> Vec<u8> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes()).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-    let config = config.with_root_certificates(roots).with_no_client_auth();
+    let config =
+        forest_basics::http::tls_client_builder().with_root_certificates(roots).with_no_client_auth();
     let mut connection = ClientConnection::new(Arc::new(config), name).unwrap();
     connection.complete_io(&mut stream).unwrap();
     connection.peer_certificates().unwrap()[0].to_vec()

@@ -81,9 +81,7 @@ impl Application {
             "javascript" => {
                 fs::write(dir.join("app.mjs"), code).unwrap();
                 symlink(test_file("../.tools/nats-js/node_modules"), dir.join("node_modules")).unwrap();
-                // nats.js tries each address that a name server returns, but leaves /etc/hosts to Node.js. This option
-                // is the default from version 20 on.
-                vec!["node".into(), "--enable-network-family-autoselection".into(), "app.mjs".into()]
+                vec!["node".into(), "app.mjs".into()]
             }
             "go" => vec![compile_go(&dir, &code)],
             _ => vec![install_rust_example(cli, &dir, &code)],

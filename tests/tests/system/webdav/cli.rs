@@ -29,12 +29,7 @@ fn record_forest(apache: &ApacheServer) {
                 record.insert("provider".to_owned(), "hetzner".into());
                 record.insert("size".to_owned(), "small".into());
             };
-            Ok::<_, std::convert::Infallible>(edit_forest(
-                registry,
-                &"grove".parse().unwrap(),
-                Timestamp::now(),
-                edit,
-            ))
+            Ok::<_, !>(edit_forest(registry, &"grove".parse().unwrap(), Timestamp::now(), edit))
         },
     )
     .unwrap();

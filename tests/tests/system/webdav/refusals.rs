@@ -282,7 +282,7 @@ fn cluster_record_is_written_over_webdav_with_the_registry_update_protocol() {
     let timeouts = RegistryTimeouts::default();
     for _ in 0..2 {
         update(&backend, &SystemClock, &owner, &timeouts, &options, |secrets: &ClusterRecordFile| {
-            Ok::<_, std::convert::Infallible>(secrets.bootstrap(&founder, "bootstrap-id", Timestamp::now()))
+            Ok::<_, !>(secrets.bootstrap(&founder, "bootstrap-id", Timestamp::now()))
         })
         .unwrap();
     }

@@ -311,12 +311,7 @@ impl BackgroundRegistryTestWriter {
                     &RegistryTimeouts::default(),
                     &FileUpdateOptions::default(),
                     |registry: &Registry| {
-                        Ok::<_, std::convert::Infallible>(add_tombstone(
-                            registry,
-                            &forest,
-                            &node,
-                            SystemClock.now(),
-                        ))
+                        Ok::<_, !>(add_tombstone(registry, &forest, &node, SystemClock.now()))
                     },
                 );
                 match result {

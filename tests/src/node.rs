@@ -498,7 +498,6 @@ impl Node {
 
 impl Node {
     /// Prints the health report and the end of the agent's log, to help diagnose a failed test.
-    #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn print_diagnostics(&self) {
         let tail = crate::logs::relevant_tail(&self.log());
         eprintln!("--- {}: health {:#}\n--- end of the agent's log:\n{tail}", self.id, self.health());

@@ -111,7 +111,6 @@ impl PebbleServer {
 }
 
 impl Drop for PebbleServer {
-    #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             let lines = self.process.log_lines();

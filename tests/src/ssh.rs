@@ -317,7 +317,6 @@ pub fn generate_key(path: &std::path::Path) -> String {
 }
 
 impl Drop for SimulatedSshMachines {
-    #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         for machine in self.machines.iter().filter(|_| std::thread::panicking()) {
             let journal = fs::read_to_string(machine.path("run/journal")).unwrap_or_default();

@@ -70,7 +70,7 @@ impl IssuedCertificate {
 /// The reason why an attempt has produced no certificate.
 #[derive(Debug)]
 pub(super) struct OrderFailure {
-    pub(super) fault: Fault,
+    pub(super) fault: Box<Fault>,
     /// Whether a validation has failed, or the CA may have issued the certificate.
     pub(super) is_counted: bool,
     /// The pause that the CA has asked for.
@@ -79,7 +79,7 @@ pub(super) struct OrderFailure {
 
 impl From<Fault> for OrderFailure {
     fn from(fault: Fault) -> Self {
-        Self { fault, is_counted: false, retry_after: None }
+        Self { fault: Box::new(fault), is_counted: false, retry_after: None }
     }
 }
 

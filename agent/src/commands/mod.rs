@@ -162,7 +162,6 @@ impl ProcessEnv {
 }
 
 /// Runs a command and returns its exit code.
-#[must_use]
 pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     report_result(dispatch(cli, environment), cli)
 }
@@ -290,7 +289,6 @@ fn report_result(result: CommandResult, cli: &AgentCli) -> ExitCode {
 }
 
 /// Prints clap's output for a command line that runs no command: help, the version or a usage error.
-#[must_use]
 pub fn print_clap_output(clap_error: &clap::Error) -> ExitCode {
     output::record_write_result(clap_error.print());
     let code = u8::try_from(clap_error.exit_code()).unwrap_or(1);

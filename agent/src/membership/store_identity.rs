@@ -274,10 +274,10 @@ impl NodeStoreIdentityChecker {
         let peers = EngineOwnedDir::open(&self.data_dir).and_then(|dir| dir.read(META_PEERS_PATH));
         let Ok(peers) = peers else { return true };
         // The file has the expected and actual peer counts, 4 bytes each, followed by the peer ids.
-        let ids = peers.get(8..).unwrap_or_default().chunks_exact(8);
+        let (ids, _) = peers.get(8..).unwrap_or_default().as_chunks::<8>();
         !self.is_named_after_node
             || peers.len() < 16
-            || ids.into_iter().any(|id| id == peer_id(self.node.as_str()).as_bytes())
+            || ids.iter().any(|id| id == peer_id(self.node.as_str()).as_bytes())
     }
 
     fn mismatch_fault(

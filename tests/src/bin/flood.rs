@@ -8,7 +8,6 @@
 //! It opens `COUNT` connections from the IP address `FROM` to `ADDRESS`. A `half` connection sends an incomplete HTTP
 //! request, and an `idle` one sends nothing. It prints `open` after every connection has been attempted once, and exits
 //! when its standard input is closed.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "the parent test reads this output")]
 
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};

@@ -6,7 +6,6 @@
 //!   with each outcome as JSON.
 //! - `share-client register CONFIG LABEL COUNT MODE` registers `COUNT` nodes concurrently, and prints the elapsed time
 //!   in milliseconds. `MODE` is `together` for group commit, or `alone` for one write per node.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "its results are read by a test")]
 
 use std::io::Read as _;
 use std::path::Path;

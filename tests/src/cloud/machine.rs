@@ -229,7 +229,6 @@ fn adapt_install_script(script: &str) -> String {
 }
 
 impl Drop for SimulatedMachine {
-    #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             let console = self.console_log();

@@ -210,7 +210,6 @@ impl HaproxyProcess {
 }
 
 impl Drop for HaproxyProcess {
-    #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         let mut lines = self.process.log_lines();
         lines.retain(|line| line.contains("reason:"));

@@ -55,7 +55,6 @@ const GO_BUILD_INFO: &str = "\ndep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\t
 const OPERATIONAL_LINE: &str = "NimsForest is fully operational!";
 
 /// Runs the fake NimsForest with `args`, which exclude the binary's name.
-#[must_use]
 pub fn main(args: &[OsString]) -> ExitCode {
     // Keep the linker from dropping the string.
     std::hint::black_box(GO_BUILD_INFO);

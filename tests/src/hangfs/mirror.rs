@@ -5,12 +5,12 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
-    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry,
-    ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, LockOwner, OpenFlags, Owner,
+    RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen,
+    ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, WriteFlags,
 };
 use rustix::fs::{AtFlags, Mode, OFlags, StatVfs};
 use rustix::io::Errno as SysErrno;
@@ -74,14 +74,15 @@ impl PassthroughFuseFilesystem {
         rustix::fs::renameat_with(self.nodes.get(from.0)?, from.1, self.nodes.get(to.0)?, to.1, flags)
     }
 
-    fn set_attr(&self, ino: INodeNo, change: &FuseSetattrRequest) -> SysResult<FileAttr> {
+    /// Changes of times and owners are ignored.
+    fn set_attr(&self, ino: INodeNo, change: &SetAttr) -> SysResult<FileAttr> {
         let node = self.nodes.get(ino)?;
         if let Some(size) = change.size {
             rustix::fs::ftruncate(handles::reopen(&node, OFlags::WRONLY)?, size)?;
         }
         if let Some(mode) = change.mode {
             let fd = handles::reopen(&node, OFlags::RDONLY)?;
-            rustix::fs::fchmod(fd, Mode::from_raw_mode(mode))?;
+            rustix::fs::fchmod(fd, Mode::from_raw_mode(mode.bits().into()))?;
         }
         self.nodes.attr(ino)
     }
@@ -122,10 +123,8 @@ impl PassthroughFuseFilesystem {
     }
 }
 
-/// The supported parts of a setattr request. Changes of times and owners are ignored.
-struct FuseSetattrRequest {
-    size: Option<u64>,
-    mode: Option<u32>,
+fn to_creation_mode(mode: fuser::Mode, umask: fuser::Mode) -> u32 {
+    (mode - umask).bits().into()
 }
 
 fn to_open_flags(flags: i32) -> OFlags {
@@ -173,26 +172,26 @@ impl Filesystem for PassthroughFuseFilesystem {
         &self,
         _: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        change: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
-        let change = FuseSetattrRequest { size, mode };
         respond!(self, reply, self.set_attr(ino, &change), attr => reply.attr(&TTL, &attr));
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        let mode = mode & !umask;
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: fuser::Mode,
+        umask: fuser::Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        let mode = to_creation_mode(mode, umask);
         respond!(self, reply, self.make_dir(parent, name, mode), attr => reply.entry(&TTL, &attr, GENERATION));
     }
 
@@ -212,6 +211,7 @@ impl Filesystem for PassthroughFuseFilesystem {
         newparent: INodeNo,
         newname: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         let operation = || self.rename_to((parent, name), (newparent, newname), flags);
@@ -223,17 +223,20 @@ impl Filesystem for PassthroughFuseFilesystem {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: fuser::Mode,
+        umask: fuser::Mode,
+        flags: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let mode = mode & !umask;
-        respond!(self, reply, self.make_file(parent, name, mode, flags),
+        let mode = to_creation_mode(mode, umask);
+        respond!(self, reply, self.make_file(parent, name, mode, flags.0),
             (attr, handle) => reply.created(&TTL, &attr, GENERATION, handle, DIRECT));
     }
 
-    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         respond!(self, reply, self.open_file(ino, flags.0), handle => reply.opened(handle, DIRECT));
     }
 

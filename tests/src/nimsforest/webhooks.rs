@@ -296,7 +296,7 @@ async fn send_payments(transport: WebhookTransport, per_second: u32, state: watc
     let mut ticks = interval(Duration::from_secs(1) / per_second);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
 
-    for number in NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed).. {
+    for number in NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed)..=u64::MAX {
         ticks.tick().await;
         state.send_modify(|state| {
             state.sent_count += 1;

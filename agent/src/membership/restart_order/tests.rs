@@ -61,7 +61,7 @@ impl ForestPropertyTestModel {
             stale_slot_holders: &BTreeSet::new(),
             is_fresh: self.is_fresh,
             follows_leader: self.jetstream_available || self.api_unreachable,
-            group: Some(&group).filter(|_| self.jetstream_available && !self.api_unreachable),
+            group: (self.jetstream_available && !self.api_unreachable).then_some(&group),
             api_unreachable: self.api_unreachable,
             fully_routed: self.down.is_empty(),
             waited: Duration::from_secs(step * STEP_SECS),

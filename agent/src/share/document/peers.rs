@@ -33,7 +33,7 @@ pub async fn fetch_documents_from_peers(context: NodeContext, reconcile_requests
     let client = BuiltInShare::new(Arc::clone(&settings));
     // Nodes begin at different peers, so that they do not all ask the same one.
     let first_turn = usize::from(rand::random::<u16>());
-    for turn in first_turn.. {
+    for turn in first_turn..=usize::MAX {
         let (counter, mut agents) = peers_to_ask(&settings, &observed.borrow().share).unwrap_or_default();
         if turn > first_turn && !agents.is_empty() {
             agents = vec![agents.swap_remove(turn % agents.len())];

@@ -155,7 +155,7 @@ fn run_writer(url: &str) -> ! {
     let backend = WebDavBackend::new(location, Box::new(client));
     let owner = ProcessIdentity::current("writer");
     let mut output = std::io::stdout();
-    for number in 0.. {
+    for number in 0..=u64::MAX {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
         write_marker(&backend, &SystemClock, &owner, &short_timeouts(), &name).unwrap();
         // This fails and ends the process once the parent has closed the pipe.

@@ -224,7 +224,7 @@ fn cut_power_under_load(guest: &mut GuestVm, payments: Range<u64>) -> anyhow::Re
     client.run(async |js| {
         let load = async {
             let mut pace = tokio::time::interval(DURABLE_AFTER / 10);
-            for number in payments.end.. {
+            for number in payments.end..=u64::MAX {
                 pace.tick().await;
                 publish_with_retry(&js, PAYMENT_SUBJECT, &payment_message(number)).await;
             }

@@ -73,5 +73,5 @@ impl ExternalCa {
 }
 
 fn generate_key() -> KeyPair {
-    KeyPair::generate().expect("failed to generate a key")
+    forest_core::keys::generate_p256_key().expect("failed to generate a key")
 }

@@ -102,7 +102,7 @@ impl AcmeGoal {
         Self {
             settings_digest: "digest".to_owned(),
             ca: AcmeSpec::default(),
-            account_key: rcgen::KeyPair::generate().unwrap().serialize_pem().into(),
+            account_key: forest_core::keys::generate_p256_key().unwrap().serialize_pem().into(),
             hostnames: vec!["grove.example.org".to_owned()],
             own_addresses: vec![own_address.parse().unwrap()],
             identifiers: vec![own_address, "grove.example.org".to_owned()],

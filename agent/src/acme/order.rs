@@ -8,6 +8,7 @@ use forest_basics::error::root_cause_message;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
+use forest_core::keys::generate_p256_key;
 use instant_acme::{
     Account, AuthorizationStatus, ChallengeType, Error, Identifier, Key, NewOrder, Order, OrderStatus,
     Problem, RetryPolicy,
@@ -188,7 +189,7 @@ fn create_request(goal: &AcmeGoal) -> Result<(KeyPair, CertificateSigningRequest
     let mut params = CertificateParams::new(goal.identifiers.clone())?;
     // Let's Encrypt would check rcgen's default common name as a host name.
     params.distinguished_name = DistinguishedName::new();
-    let key = KeyPair::generate()?;
+    let key = generate_p256_key()?;
     let request = params.serialize_request(&key)?;
     Ok((key, request))
 }

@@ -271,7 +271,7 @@ mod tests {
 
     use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
     use forest_core::keys::{NodeKey, OperatorKey};
-    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa};
 
     use super::*;
     use crate::share::registry_client::first_document;
@@ -342,7 +342,7 @@ mod tests {
             params.distinguished_name.push(DnType::CommonName, name);
             params
         };
-        let new_key = || KeyPair::generate().unwrap();
+        let new_key = || forest_core::keys::generate_p256_key().unwrap();
         let root = CertifiedIssuer::self_signed(authority("root"), new_key()).unwrap();
         let intermediate = CertifiedIssuer::signed_by(authority("intermediate"), new_key(), &root).unwrap();
         let key = new_key();

@@ -112,12 +112,5 @@ fn fail(line: &str) -> ExitCode {
 /// Panics if the binary has not been built.
 #[must_use]
 pub fn binary() -> PathBuf {
-    let current_exe = std::env::current_exe().expect("failed to get the test binary's path");
-    let binary_path = current_exe
-        .ancestors()
-        .skip(1)
-        .take(3)
-        .map(|dir| dir.join("fake-nimsforest"))
-        .find(|path| path.is_file());
-    binary_path.expect("binary fake-nimsforest not found; run `cargo build --workspace`")
+    crate::executables::development_binary("fake-nimsforest")
 }

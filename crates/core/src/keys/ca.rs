@@ -23,7 +23,7 @@ use rcgen::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::keys::{NodeKey, NodePublicKey};
+use crate::keys::{NodeKey, NodePublicKey, generate_p256_key};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// Certificates are backdated by this much, because the clock of a freshly booted machine may be wrong.
@@ -187,7 +187,7 @@ impl RootCa {
     /// # Errors
     /// Fails if no randomness is available.
     pub fn generate(forest: &ForestId, now: Timestamp) -> Result<Self, CertificateError> {
-        let key = KeyPair::generate()?;
+        let key = generate_p256_key()?;
         let validity = ValidityPeriod::new(now, CA_CERTIFICATE_TTL);
         let certificate = root_params(forest, &key, validity).self_signed(&key)?.pem();
         Ok(Self {

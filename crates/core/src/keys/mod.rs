@@ -11,3 +11,11 @@ pub mod seal;
 pub use node::{AccountNkey, InvalidNodeKey, NODE_KEY_FILE, NodeKey, NodePublicKey};
 pub use operator::{InvalidOperatorKey, OperatorKey, OperatorPublicKey};
 pub use recipient::BackupRecipient;
+
+/// Generates a P-256 key, as every certificate and ACME account of a forest has.
+///
+/// # Errors
+/// Fails if no randomness is available.
+pub fn generate_p256_key() -> Result<rcgen::KeyPair, rcgen::Error> {
+    rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+}

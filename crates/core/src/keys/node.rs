@@ -21,6 +21,7 @@ use rcgen::{KeyPair, PublicKeyData as _};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
+use crate::keys::generate_p256_key;
 use crate::keys::seal::{self, UnsealingKey};
 use crate::nats::account::SYSTEM_ACCOUNT;
 
@@ -175,7 +176,7 @@ impl NodeKey {
     /// # Errors
     /// Fails if no randomness is available.
     pub fn generate() -> Result<Self, InvalidNodeKey> {
-        let ecdsa_key = || Some(BASE64_STANDARD.encode(KeyPair::generate().ok()?.serialized_der()));
+        let ecdsa_key = || Some(BASE64_STANDARD.encode(generate_p256_key().ok()?.serialized_der()));
         let text = || Some([nkeys::KeyPair::new_server().seed().ok()?, ecdsa_key()?, ecdsa_key()?].join("."));
         Secret::from(text().ok_or(InvalidNodeKey::Private)?).expose().parse()
     }

@@ -2,10 +2,10 @@
 
 use forest_basics::binary::Sha256;
 use forest_basics::secret::Secret;
-use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::json;
 
 use super::ForestDocument;
+use crate::keys::generate_p256_key;
 
 impl ForestDocument {
     /// Returns the account's P-256 key as PKCS #8 PEM. It is `None` unless a port has `certificate: auto`, and while the
@@ -29,7 +29,7 @@ impl ForestDocument {
         if !self.spec.uses_acme() {
             self.acme_account_key = None;
         } else if self.acme_account_key.is_none() {
-            let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).ok();
+            let key = generate_p256_key().ok();
             self.acme_account_key = key.map(|key| key.serialize_pem().into());
         }
     }

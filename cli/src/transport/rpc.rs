@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::process::Stdio;
 use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::thread::JoinHandle;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -29,6 +30,8 @@ const MAX_NOISE_BYTES: u64 = 1 << 20;
 const MAX_NOTE_BYTES: usize = 16 << 20;
 /// Maximum number of files that the agent has requested and not received.
 const MAX_REQUESTED_FILES: usize = 64;
+/// Maximum size of a requested file that is read before its turn.
+const MAX_READ_AHEAD_BYTES: u64 = 256 << 10;
 
 /// The files of this machine that a request may use.
 #[derive(Clone, Copy)]
@@ -142,10 +145,34 @@ enum RpcFailure {
 }
 
 /// A file that the agent has requested, and may read.
-struct RequestedFile {
-    repository: BackupRepository,
-    path: String,
-    digest: FileDigest,
+enum RequestedFile {
+    /// It is read at once, so that the round trips for many small streams overlap.
+    Small(JoinHandle<Result<Vec<u8>, Fault>>),
+    /// It is read while it is sent.
+    Large { repository: BackupRepository, path: String, digest: FileDigest },
+}
+
+impl RequestedFile {
+    fn new(repository: BackupRepository, path: String, digest: FileDigest) -> io::Result<Self> {
+        if digest.bytes > MAX_READ_AHEAD_BYTES {
+            return Ok(Self::Large { repository, path, digest });
+        }
+        let read = move || {
+            let mut bytes = Vec::new();
+            repository.copy_checked(&path, digest, &mut bytes).map(|()| bytes)
+        };
+        std::thread::Builder::new().spawn(read).map(Self::Small)
+    }
+
+    fn copy_to(self, output: &mut impl Write) -> Result<(), Fault> {
+        match self {
+            Self::Small(reader) => {
+                let bytes = reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+                output.write_all(&bytes).map_err(|err| Fault::backup_io("send", "the backup", &err))
+            }
+            Self::Large { repository, path, digest } => repository.copy_checked(&path, digest, output),
+        }
+    }
 }
 
 pub(super) async fn skip_to_greeting(output: &mut BufReader<ChildStdout>) -> io::Result<()> {
@@ -167,9 +194,9 @@ fn send_request_and_files(
     queue: Receiver<RequestedFile>,
 ) -> io::Result<()> {
     rpc::write_line(input, request)?;
-    for RequestedFile { repository, path, digest } in queue {
+    for file in queue {
         let mut writer = RpcFileWriter(input);
-        match repository.copy_checked(&path, digest, &mut writer) {
+        match file.copy_to(&mut writer) {
             Ok(()) => writer.flush()?,
             Err(err) => {
                 let error = err.to_reported();
@@ -235,7 +262,7 @@ async fn receive_messages(
                     snapshots.iter().flat_map(|snapshot| snapshot.stream.files()).collect()
                 });
                 let digest = *allowed.get(&path).ok_or_else(violation)?;
-                let requested = RequestedFile { repository: repository.clone(), path, digest };
+                let requested = RequestedFile::new(repository.clone(), path, digest)?;
                 requested_files.try_send(requested).map_err(|_| violation())?;
             }
             RpcMessage::Result(_) => return Ok(line),

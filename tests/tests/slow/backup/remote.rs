@@ -94,11 +94,14 @@ fn cloud_backup_outlives_the_teardown_and_is_verified_restored_and_deleted_over_
         6
     );
 
-    // Each of the two forests has also taken backups by itself.
-    for backup in run(&["backup", "list", "grove"])["backups"].as_array().unwrap() {
-        run(&["backup", "delete", "grove", backup["id"].as_str().unwrap()]);
-    }
-    assert_eq!(dir_entry_names(&cloud.share_dir().join("backups/grove/data")), [""; 0]);
+    // Each of the two forests also takes a backup by itself, and that of the second may still be running.
+    let delete_all = || {
+        for backup in run(&["backup", "list", "grove"])["backups"].as_array().unwrap() {
+            run(&["backup", "delete", "grove", backup["id"].as_str().unwrap()]);
+        }
+        dir_entry_names(&cloud.share_dir().join("backups/grove/data"))
+    };
+    wait_for_value("no backup has any data left", delete_all, Vec::is_empty);
 }
 
 #[test]

@@ -3,8 +3,9 @@
 use forest_tests::application_probe::{REPLICATED_STREAM, SINGLE_STREAM};
 use forest_tests::cloud::cli_host::wait_for_output;
 use forest_tests::command::RunningCommand;
-use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{nats, process};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::agreement::{Journey, doctor_findings};
@@ -165,11 +166,15 @@ pub(super) fn rescue_removes_a_node_that_has_stopped_to_leave(journey: &mut Jour
 pub(super) fn shrink_names_the_frozen_node_that_blocks_it(journey: &mut Journey) {
     let forest = &journey.forest;
     let nodes = forest.nodes();
+    let reports: Vec<_> = nodes.iter().map(|node| forest.health(node)).collect();
     let (shrink, record) =
         start_departure(forest, "shrink grove grove-node-3", |record| record["leaving"]["stage"] != "moving");
     // This node has two of the four votes.
-    let witness_host = nodes.iter().find(|node| record["witness"]["node"] == node.id).unwrap();
+    let index = nodes.iter().position(|node| record["witness"]["node"] == node.id).unwrap();
+    let witness_host = &nodes[index];
 
+    // The leave ends within about a second, and a busy machine takes longer to find all processes of a node.
+    process::signal(serde_json::from_value(reports[index]["engine"]["pid"].clone()).unwrap(), Signal::STOP);
     let blocked = forest.while_frozen(witness_host, || wait_for_output(shrink));
 
     let error = &blocked.json()["error"];

@@ -207,6 +207,15 @@ impl SimulatedSshMachines {
         machine.start(&host, &["--mount", "--pid", "--fork", "--kill-child"], &boot, &[]);
     }
 
+    /// Waits until the agent of machine `n` has deleted the tunnel's device, and makes the machine ready for another
+    /// tunnel. Unlike a kernel module, wireguard-go exits with its device.
+    pub fn renew_wireguard(&self, n: usize) {
+        wait_until("the tunnel's device is gone", || {
+            (self.run(n, "ip link show forest0").code == Some(1)).then_some(())
+        });
+        let _ = self.run(n, SUPPLY_WIREGUARD).assert_exit_code(0);
+    }
+
     /// Returns the machines on which `systemctl reboot` has stopped the agent. The test kills them and powers them on.
     #[must_use]
     pub fn awaiting_reboot(&self) -> Vec<usize> {

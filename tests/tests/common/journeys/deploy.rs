@@ -187,7 +187,9 @@ pub(super) fn backup_brings_the_application_back(journey: &mut Journey) {
     let count_before_backup = publisher.as_ref().map_or(0, wait_for_more_payments);
     forest.run_ok("backup create grove");
     let payments = publisher.map(|publisher| publisher.stop().acknowledged).unwrap_or_default();
+    let nodes = forest.nodes();
     forest.run_ok(&format!("teardown grove {}", forest.if_ssh("--data")));
+    forest.renew_wireguard(&nodes);
     fs::remove_dir_all(forest.home().join("app")).unwrap();
 
     let agent = format!("--agent-binary {}", stripped_agent_binary().display());

@@ -175,6 +175,14 @@ impl JourneyForest {
         (1..=self.used_machines.get()).find(|number| self.network().address(number + 1) == node.ip).unwrap()
     }
 
+    /// Makes the ssh machines of `nodes` ready for another tunnel, once theirs is gone. Other hosts need nothing.
+    pub(super) fn renew_wireguard(&self, nodes: &[JourneyNode]) {
+        let JourneyHosts::Ssh(machines) = &self.hosts else { return };
+        for node in nodes {
+            machines.renew_wireguard(self.machine_of(node));
+        }
+    }
+
     /// Returns the network of a forest on ssh machines or in the cloud, and panics for another one.
     #[track_caller]
     pub(super) fn network(&self) -> &SimulatedHostsBridgeNetwork {

@@ -117,12 +117,7 @@ pub(super) fn closed_port_keeps_a_forest_plain_until_it_is_opened(journey: &mut 
     let machines: Vec<_> = nodes.iter().map(|node| forest.machine_of(node)).collect();
 
     apply_shop(forest, ", encrypt_routes: false").assert_exit_code(0);
-    for &machine in &machines {
-        wait_until("the tunnel is gone", || {
-            run_on(forest, machine, "ip -br link | grep forest0").is_empty().then_some(())
-        });
-        run_on(forest, machine, "[ -d /sys/module/wireguard ] || wireguard-go forest0 >/dev/null 2>&1");
-    }
+    forest.renew_wireguard(&nodes);
     let capture = forest.network().capture(&forest.home().join("plain.pcap"));
     send_markers(forest, &nodes);
 

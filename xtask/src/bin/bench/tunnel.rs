@@ -47,7 +47,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
             fs::write(machines.path("grove.yaml"), spec)?;
             run_morpheus("apply -f grove.yaml")?;
             if !is_encrypted {
-                supply_new_devices(&machines);
+                for n in MACHINES {
+                    machines.renew_wireguard(n);
+                }
             }
             wait_until("the forest is healthy", || run_morpheus("status grove").ok());
 
@@ -60,16 +62,6 @@ pub(crate) fn run() -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Waits until the agents have deleted their devices, and starts wireguard-go again for the next run.
-fn supply_new_devices(machines: &SimulatedSshMachines) {
-    for n in MACHINES {
-        wait_until("the device is gone", || {
-            (machines.run(n, "ip link show forest0").code != Some(0)).then_some(())
-        });
-        let _ = machines.run(n, "[ -d /sys/module/wireguard ] || wireguard-go forest0 >/dev/null 2>&1");
-    }
 }
 
 /// Returns the mebibytes a second at which the new stream `name` gets its second replica.

@@ -45,7 +45,7 @@ fn node_that_lost_its_jetstream_store_rejoins_only_after_the_operator_accepts_an
     assert!(check["output"].as_str().unwrap().contains("--accept-empty-store"), "{check:#}");
     assert!(!data.exists(), "the agent should not create an empty store");
 
-    empty_store_is_refused_without_a_quorum(&forest, holder_index);
+    empty_store_is_refused_without_a_quorum(&mut forest, holder_index);
 
     let node = &mut forest.nodes[holder_index];
     let output = node.run(&["restart", "--accept-empty-store", "--json"]);
@@ -119,16 +119,19 @@ fn server_whose_store_has_vanished_stops_unless_the_quorum_needs_it() {
 }
 
 /// Freezes the server of a second node, so that the third has no quorum.
-fn empty_store_is_refused_without_a_quorum(forest: &TestForest, emptied_index: usize) {
-    let [emptied, frozen, survivor] = [0, 1, 2].map(|offset| &forest.nodes[(emptied_index + offset) % 3]);
+fn empty_store_is_refused_without_a_quorum(forest: &mut TestForest, emptied_index: usize) {
+    let [frozen, survivor] = [1, 2].map(|offset| &forest.nodes[(emptied_index + offset) % 3]);
     let engine = frozen.health()["engine"]["pid"].as_u64().unwrap().try_into().unwrap();
     signal(engine, Signal::STOP);
-    wait_for_value("the survivor has no leader", || survivor.health(), |health| health["leader"].is_null());
-    wait_for_value(
-        "the emptied node has checked its peers since",
-        || emptied.health(),
-        |health| health["checks"]["peers:reachable"][0]["status"] != "pass",
-    );
+    for peer in [frozen, survivor] {
+        wait_for_value("the peer reports no leader", || peer.health(), |health| health["leader"].is_null());
+    }
+
+    // Until its next probe, a running agent still knows of the leader that a peer has reported.
+    let emptied = &mut forest.nodes[emptied_index];
+    assert_eq!(emptied.stop(), Some(0));
+    emptied.start();
+    emptied.wait_for_reason("engine:process", "store_missing");
 
     let output = emptied.run(&["restart", "--accept-empty-store", "--json"]);
     signal(engine, Signal::CONT);

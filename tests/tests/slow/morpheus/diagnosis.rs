@@ -99,7 +99,8 @@ impl WatchedForest {
         assert_eq!(findings.len(), reasons.len());
         let page = http::get(self.agent, "/").unwrap().body;
         let page: String = page.split('<').filter_map(|tag| Some(tag.split_once('>')?.1)).collect();
-        let sent = json!(self.webhook.state().messages).to_string();
+        // Zero-width spaces keep a chat service from making links.
+        let sent = json!(self.webhook.state().messages).to_string().replace('\u{200b}', "");
         for reason in reasons {
             let message = findings[*reason]["message"].as_str().unwrap();
             assert!(page.replace("&gt;", ">").contains(message), "{message} is not in {page}");

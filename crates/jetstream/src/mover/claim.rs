@@ -80,11 +80,14 @@ impl StreamClaim {
 struct ClaimTable(Arc<Mutex<BTreeMap<String, StreamClaim>>>);
 
 impl ClaimTable {
-    /// Makes `wanted` the claimed streams, and returns the announcements of the changes. A claim that has lapsed, as
-    /// after a pause of the process, starts again behind whoever has taken over.
+    /// Makes `wanted` the claimed streams, and returns the announcements of the changes. If a stream is new, or its claim
+    /// has lapsed, as after a pause of the process, all claims start again at `rank`, behind those of any rival. With
+    /// several ranks, two movers could each hold a stream for which the other waits.
     fn replace(&self, wanted: &BTreeSet<String>, rank: ClaimRank) -> Vec<ClaimAnnouncement> {
         let mut claims = self.0.lock();
-        let ended = claims.extract_if(.., |stream, claim| !wanted.contains(stream) || claim.has_lapsed());
+        let keeps_rank =
+            wanted.iter().all(|stream| claims.get(stream).is_some_and(|claim| !claim.has_lapsed()));
+        let ended = claims.extract_if(.., |stream, _| !keeps_rank || !wanted.contains(stream));
         let mut announcements: Vec<_> = ended
             .map(|(stream, claim)| ClaimAnnouncement { stream, rank: claim.rank, is_released: true })
             .collect();
@@ -218,6 +221,8 @@ pub async fn wait_for_departed_mover(nats: &NatsClient) {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
     use forest_basics::testing::{parse_losslessly, read_sample};
 
     use super::*;
@@ -226,5 +231,49 @@ mod tests {
     fn sample_announcement_claims_its_stream() {
         let claim: ClaimAnnouncement = parse_losslessly(&read_sample("0.1/wire/mover-claim.json"));
         assert!(claim.stream == "ORDERS" && !claim.is_released);
+    }
+
+    /// Lets `movers[mover]` claim `streams` at `second`, and delivers every announcement and objection to all movers.
+    fn claim_at(movers: &[ClaimTable], mover: u8, streams: &[&str], second: i64) {
+        let since = Timestamp::from_second(second).unwrap();
+        let rank = ClaimRank { is_background: false, since, mover: mover.into() };
+        let wanted = streams.iter().map(ToString::to_string).collect();
+
+        let mut queue = VecDeque::from(movers[usize::from(mover)].replace(&wanted, rank));
+        while let Some(sent) = queue.pop_front() {
+            for table in movers {
+                queue.extend(table.hear(ClaimAnnouncement { stream: sent.stream.clone(), ..sent }));
+            }
+        }
+    }
+
+    fn uncontested_streams(table: &ClaimTable) -> Vec<String> {
+        let claims = table.0.lock();
+        let uncontested = claims.iter().filter(|(_, claim)| claim.rivals.is_empty());
+        uncontested.map(|(stream, _)| stream.clone()).collect()
+    }
+
+    #[test]
+    fn mover_that_adds_a_stream_goes_behind_its_rival_with_all_of_its_streams() {
+        let movers = [ClaimTable::default(), ClaimTable::default()];
+        claim_at(&movers, 0, &["LOGS"], 1);
+        claim_at(&movers, 1, &["LOGS", "ORDERS"], 2);
+
+        claim_at(&movers, 0, &["LOGS", "ORDERS"], 3);
+
+        assert_eq!(uncontested_streams(&movers[0]), [""; 0]);
+        assert_eq!(uncontested_streams(&movers[1]), ["LOGS", "ORDERS"]);
+    }
+
+    #[test]
+    fn mover_that_drops_a_stream_keeps_the_others() {
+        let movers = [ClaimTable::default(), ClaimTable::default()];
+        claim_at(&movers, 0, &["LOGS", "ORDERS"], 1);
+        claim_at(&movers, 1, &["LOGS", "ORDERS"], 2);
+
+        claim_at(&movers, 0, &["LOGS"], 3);
+
+        assert_eq!(uncontested_streams(&movers[0]), ["LOGS"]);
+        assert_eq!(uncontested_streams(&movers[1]), ["ORDERS"]);
     }
 }

@@ -158,7 +158,7 @@ impl StatusPage<'_> {
                 }
                 body {
                     (PreEscaped(ICONS))
-                    p #stale data-time=(rfc3339(self.now)) {
+                    aside #stale data-time=(rfc3339(self.now)) {
                         span #offline role="alert" { (server_name) " is not responding. " }
                         "This page shows the state of " span #stale-age {} " ago."
                     }

@@ -254,7 +254,7 @@ impl IngressServerReconcileStep {
         let can_reload = match &self.state.lock().loaded_clients {
             Some(loaded) => !loaded.requires_restart_for(clients),
             // The users that a previous agent gave the server are unknown, and a leaf node would keep its access.
-            None => !clients.accepts(ClientProtocol::LeafNodes) && listeners::are_loaded(spec),
+            None => !clients.accepts(ClientProtocol::LeafNodes) && restart::keeps_start_only_options(spec),
         };
         Ok(if can_reload { ServerConfigUpdateMethod::Reload } else { ServerConfigUpdateMethod::Restart })
     }

@@ -13,7 +13,6 @@ use super::ingress_fault;
 use crate::config::AgentSettings;
 use crate::node::ObservedShare;
 use crate::servers::engine::config_files;
-use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::ports::{self, PortOwner};
 
 /// Removes the listeners whose ports the server could not open from `clients`. Blocks for a few milliseconds.
@@ -51,17 +50,6 @@ pub(super) fn is_in_config_file(settings: &AgentSettings, port: u16) -> bool {
     let address = SocketAddr::new(settings.ingress_listen().client.ip(), port);
     std::fs::read_to_string(config_files::config_path(settings, ConfiguredServer::Ingress))
         .is_ok_and(|config| config.contains(&format!("listen: \"{address}\"")))
-}
-
-/// Returns whether the configuration that the server has loaded has exactly the listeners of `spec`.
-pub(super) fn are_loaded(spec: &ServerLaunchSpec) -> bool {
-    let Ok(loaded) = std::fs::read_to_string(&spec.config_path) else { return false };
-    listener_lines(&loaded).eq(listener_lines(spec.config.text()))
-}
-
-fn listener_lines(config: &str) -> impl Iterator<Item = &str> {
-    let starts = ["listen: ", "no_tls: ", "websocket {", "mqtt {", "leafnodes {"];
-    config.lines().map(str::trim_start).filter(move |line| starts.iter().any(|start| line.starts_with(start)))
 }
 
 /// Returns the listeners of the signed document that [`omit_blocked`] has removed from `clients`.

@@ -15,6 +15,7 @@ use super::IngressServerReconcileStep;
 use crate::agent_client::{AgentEndpoint, fetch_health};
 use crate::node::ObservedShare;
 use crate::servers::engine::lame_duck;
+use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::ingress::drain::drain_clients;
 
 /// Time that clients get to finish their requests and move, after the server has announced lame duck mode.
@@ -73,6 +74,17 @@ impl IngressServerReconcileStep {
         // Otherwise the next check could take the old process for one that has the new configuration.
         Poller::new(EXIT_TIMEOUT, POLL_INTERVAL).until_true(|| async { !lame_duck::is_alive(pid) }).await;
     }
+}
+
+/// Returns whether `spec` keeps those of the agent's own options that the running server cannot reload.
+pub(super) fn keeps_start_only_options(spec: &ServerLaunchSpec) -> bool {
+    let Ok(loaded) = std::fs::read_to_string(&spec.config_path) else { return false };
+    start_only_lines(&loaded).eq(start_only_lines(spec.config.text()))
+}
+
+fn start_only_lines(config: &str) -> impl Iterator<Item = &str> {
+    let starts = ["listen: ", "http: ", "max_pending: ", "no_tls: ", "websocket {", "mqtt {", "leafnodes {"];
+    config.lines().map(str::trim_start).filter(move |line| starts.iter().any(|start| line.starts_with(start)))
 }
 
 /// Returns whether `peer` has yet to serve the client settings with this `digest`. A peer that is down restarts nothing.

@@ -62,7 +62,7 @@ fn forest_behind_a_jump_host_is_planted_and_monitored_through_ssh() {
 
     let logins = machines.login_count(1);
     let page = OpenedStatusPage::start(&mut morpheus_command(&machines, "open grove --json"));
-    let sections = ["2 of 2", "no streams", "No client", "no backup"];
+    let sections = ["2 of 2", "no streams", "No client", "1 backup"];
     machines.network.in_namespace(1, || page.wait_for(&sections));
     assert_eq!(machines.login_count(1), logins + 1);
     page.stop();

@@ -258,6 +258,7 @@ fn assert_each_was_accepted_and_has_run_once(forest: &JourneyForest, stats: &Web
         stats.slowest_request()
     );
 
+    // Beside other journeys, a few requests can get status 503 after nine seconds, as on any overloaded machine.
     let refusals = stats.avoidable_refusals();
     assert!(refusals.is_empty(), "{} webhooks were refused: {refusals:#?}", refusals.len());
     wait_until_in_soil(forest, &accepted);

@@ -43,7 +43,7 @@ jobs:
           persist-credentials: false
       - name: Install the toolchain of rust-toolchain.toml
         run: rustup toolchain install && rustup target add "$TARGET"
-      - name: Use the runner's Android NDK for the C code of ring
+      - name: Use the runner's Android NDK for the C code of AWS-LC
         if: endsWith(matrix.target, '-android')
         run: |
           tools="$ANDROID_NDK_HOME/toolchains/llvm/prebuilt/linux-x86_64/bin"

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use axum::Router;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -17,7 +18,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64_URL;
 use forest_basics::secret::Secret;
 use futures::FutureExt as _;
 use rcgen::KeyPair;
-use ring::digest::{SHA256, digest};
 use tokio::sync::watch;
 
 use super::goal;

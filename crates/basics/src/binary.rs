@@ -4,8 +4,8 @@ use std::fmt;
 use std::io::{self, Read};
 use std::str::FromStr;
 
+use aws_lc_rs::digest;
 use memchr::memmem;
-use ring::digest;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use strum::EnumString;
@@ -161,7 +161,7 @@ impl Sha256 {
 
 /// Computes a [`Sha256`] of data that arrives in parts.
 ///
-/// It uses ring, which is much faster than the crate `sha2` on a CPU without SHA instructions.
+/// It uses AWS-LC, which is much faster than the crate `sha2` on a CPU without SHA instructions.
 #[derive(Clone)]
 pub struct Sha256Hasher(digest::Context);
 

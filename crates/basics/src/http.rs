@@ -163,9 +163,8 @@ pub fn plain_client(timeout: Duration) -> Result<Client, reqwest::Error> {
 
 /// Returns the cryptography of every TLS connection.
 #[must_use]
-#[expect(deprecated, reason = "ring has no post-quantum key exchange, but it builds with only a C compiler")]
 pub fn crypto_provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// Makes [`crypto_provider`] the process's default, without which reqwest panics. [`client_builder`] calls this, so only
@@ -179,7 +178,7 @@ pub fn install_crypto_provider() {
 #[must_use]
 pub fn tls_client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     let builder = ClientConfig::builder_with_provider(crypto_provider());
-    builder.with_safe_default_protocol_versions().expect("ring supports the default versions")
+    builder.with_safe_default_protocol_versions().expect("the provider supports the default versions")
 }
 
 /// The reason why [`read_body`] failed.
@@ -230,6 +229,11 @@ mod tests {
             lines.get_mut().write_all(response).await.unwrap();
         });
         plain_client(Duration::from_secs(120)).unwrap().get(url).send().await.unwrap()
+    }
+
+    #[test]
+    fn post_quantum_key_exchange_is_preferred() {
+        assert_eq!(crypto_provider().kx_groups[0].name(), rustls::NamedGroup::X25519MLKEM768);
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use ring::hmac;
+use aws_lc_rs::hmac;
 use serde_json::json;
 
 use super::feed::CUSTOMER_PREFIX;

@@ -40,7 +40,7 @@ impl PemCertificate {
 
     fn has_key(&self, key: &Secret) -> bool {
         let Ok(key) = PrivateKeyDer::from_pem_slice(key.expose().as_bytes()) else { return false };
-        let Ok(key) = rustls::crypto::ring::sign::any_supported_type(&key) else { return false };
+        let Ok(key) = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key) else { return false };
         CertifiedKey::new(vec![self.der.clone()], key).keys_match().is_ok()
     }
 }

@@ -3,11 +3,11 @@
 use std::fs;
 use std::net::Ipv4Addr;
 
+use aws_lc_rs::hmac;
 use forest_tests::nimsforest::{self, NimsforestFixture, NimsforestLoadPublisher, engine_log, shop};
 use forest_tests::node::Node;
 use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{executables, nats};
-use ring::hmac;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

@@ -238,7 +238,6 @@ async fn serve(
     // The steps, and the watcher that tells the reconciler when to check them.
     let step_deps = environment.step_deps(cache, &versions, ports.clone());
     let (steps, share_client) = steps::build_steps(&settings, step_deps, &desired_tx, Some(restarts.clone()));
-    services.start_holding_stream_retirement(&forest_health, &share_client);
     let (_registry_watcher, registry_changes) =
         watch_registry(&settings, share_client.built_in_share.clone())?;
 

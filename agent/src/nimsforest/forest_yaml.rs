@@ -63,12 +63,6 @@ impl ForestYaml {
         serde_saphyr::from_str::<Option<Self>>(text).ok().map(Option::unwrap_or_default)
     }
 
-    /// Reads the file that NimsForest uses when it is started with `command`. Returns `None` if it cannot be read or parsed.
-    /// This call blocks.
-    pub fn read(command: &ChildCommand) -> Option<Self> {
-        Self::parse(&read_forest_yaml(command).ok()?)
-    }
-
     /// Returns the trees that can have a consumer.
     pub fn trees(&self) -> impl Iterator<Item = &ConfiguredTree> {
         self.trees.iter().flat_map(BTreeMap::values).filter(|tree| is_valid_filter(&tree.filter()))
@@ -129,7 +123,8 @@ mod tests {
     use super::*;
 
     fn watched_with(command: &ChildCommand) -> Vec<String> {
-        watched_subjects(ForestYaml::read(command).as_ref())
+        let config = read_forest_yaml(command).ok().and_then(|text| ForestYaml::parse(&text));
+        watched_subjects(config.as_ref())
     }
 
     fn configured_subjects(text: &str) -> Option<Vec<String>> {

@@ -180,10 +180,8 @@ impl<'a> OutputLeaderKeeper<'a> {
         transfers: &[(&StreamStatus, Vec<&str>)],
         stopping_node: Option<&str>,
     ) -> anyhow::Result<()> {
-        let ObservedNodeState { nimsforest, share, .. } = self.context.observed.borrow().clone();
+        let nimsforest = self.context.observed.borrow().nimsforest.clone();
         let _pause = nimsforest.queue.pause();
-        // Until `RIVER` is a queue, NimsForest takes webhooks from it by itself.
-        let _hold = if share.queues_events() { None } else { Some(nimsforest.webhooks.hold().await) };
 
         let deadline = tokio::time::Instant::now() + IDLE_TIMEOUT;
         let nats = &self.connect().await?;

@@ -95,9 +95,7 @@ async fn prepare_next_start(
         nimsforest.failover_status.client_target().filter(|target| is_serving && target.pid == pid)?;
     let nats = NatsClient::connect(target.address, QUICK_REQUEST_TIMEOUT).await.ok()?;
 
-    // Until `RIVER` is a queue, only this keeps further events from NimsForest.
-    let consumes_by_itself = !context.observed.borrow().share.queues_events();
-    if consumes_by_itself || *next_start != NextStart::Unprepared {
+    if *next_start != NextStart::Unprepared {
         let _ = timeout(CLEANUP_TIMEOUT, streams::delete_observers(&nats)).await;
     }
     if let Err(err) = internals::wait_until_idle(&nats, context.settings.listen.monitor, deadline).await {

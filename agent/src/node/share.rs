@@ -165,17 +165,12 @@ impl ObservedShare {
         self.trusted.as_ref().is_some_and(|read| read.suspends_nimsforest)
     }
 
-    /// Returns whether the cluster record lets `RIVER` keep NimsForest's events until they are finished.
-    pub(crate) fn queues_events(&self) -> bool {
-        self.cluster_record().is_some_and(|record| record.queues_events)
-    }
-
     /// Returns the operator's options for this node's servers. Blocks, but writes nothing.
     pub(crate) fn server_options(&self, settings: &AgentSettings) -> Result<NodeServerOptions, Fault> {
         // No server of a cluster starts before the cluster record has been read.
         let Some(read) = &self.trusted else { return Ok(NodeServerOptions::default()) };
         let options = NodeServerOptions::resolve(settings, &read.server_config, &read.env)?;
-        Ok(options.with_accounts(read.accounts.clone()).with_event_queue(settings, self.queues_events()))
+        Ok(options.with_accounts(read.accounts.clone()))
     }
 
     /// Returns the files with which NimsForest is to start.

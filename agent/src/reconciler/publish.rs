@@ -238,22 +238,17 @@ fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
     target.filter(|target| inputs.engine.pid() == Some(target.pid))
 }
 
-/// Returns this node's NimsForest role. Until a newly started agent has read the leader lease, only a node that runs
-/// NimsForest is active. The founder may be a standby by then, and a restart would wait for NimsForest to return to it.
 fn nimsforest_events(inputs: &HealthCheckInputs<'_>) -> Option<NimsforestEventsReport> {
     if !EngineProperties::of(inputs.settings).has_standby_server {
         return None;
     }
 
-    // A server keeps its mapping until its step has reloaded it.
-    let is_in_sync = |step| inputs.machine.is_in_sync(step);
-    let steps = [ReconcileStepName::Engine, ReconcileStepName::Witness, ReconcileStepName::Ingress];
-    let uses_holding_stream = !inputs.observed.share.queues_events() || !steps.into_iter().all(is_in_sync);
-
-    let report = inputs.observed.nimsforest.queue.report(nimsforest_role(inputs) == NimsforestRole::Active);
-    Some(NimsforestEventsReport { uses_holding_stream, ..report })
+    let is_active = nimsforest_role(inputs) == NimsforestRole::Active;
+    Some(inputs.observed.nimsforest.queue.report(is_active))
 }
 
+/// Returns this node's NimsForest role. Until a newly started agent has read the leader lease, only a node that runs
+/// NimsForest is active. The founder may be a standby by then, and a restart would wait for NimsForest to return to it.
 fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
     if !EngineProperties::of(inputs.settings).has_standby_server {
         return NimsforestRole::None;

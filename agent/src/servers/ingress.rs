@@ -18,7 +18,7 @@ use forest_core::spec::server_config::ConfiguredServer;
 use crate::config::AgentSettings;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_config::{
-    IngressSubjectRules, NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
+    NatsClusterConfig, NatsServerConfigInputs, NatsServerRole, StoreOptionsSource,
 };
 use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::engine::server_options::NodeServerOptions;
@@ -74,10 +74,7 @@ impl IngressServerLaunchInputs<'_> {
                 clients,
                 certificate,
                 limits: settings.ingress.limits,
-                rules: IngressSubjectRules {
-                    mapping: options.event_mapping(),
-                    denied: engine.internal_subjects,
-                },
+                denied: engine.internal_subjects,
                 monitor: ingress_monitor_address(settings),
             },
             client_listen: listen.client,

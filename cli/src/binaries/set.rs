@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use forest_basics::binary::{READS_COMPRESSED_MARKER, Sha256, redact_url};
+use forest_basics::binary::{Sha256, redact_url};
 use forest_basics::binary_location::{BinaryLocation, BinaryUrl};
 use forest_basics::build::UNOPTIMIZED_AGENT_MARKER;
 use forest_basics::reason::Reason;
@@ -160,16 +160,6 @@ impl NodeBinarySet {
             }
         }
         Ok(())
-    }
-
-    /// Returns whether the agent is known to read compressed binaries, which needs a copy on this machine.
-    pub(crate) fn agent_reads_compressed(&self, cache: &ArtifactCache) -> bool {
-        let has_marker =
-            |bytes: &[u8]| memchr::memmem::find(bytes, READS_COMPRESSED_MARKER.as_bytes()).is_some();
-        match self.sources.iter().find(|binary| binary.artifact == self.binaries.agent) {
-            Some(agent) => has_marker(&agent.bytes),
-            None => cache.read(&self.binaries.agent).is_ok_and(|bytes| has_marker(&bytes)),
-        }
     }
 }
 

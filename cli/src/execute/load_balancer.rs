@@ -69,9 +69,6 @@ pub(super) async fn describe(executor: &Executor<'_>, plan: &mut Plan) -> Result
         return Ok(());
     }
 
-    if !executor.document.spec.hetzner.load_balancer {
-        require_current_agents(executor).await?;
-    }
     let record = executor.forest.record.with_document(&plan.document)?;
     let review = balancers.review(&record, &plan.document, ordered_in(executor)).await?;
     if let Some(order) = review.order {
@@ -82,18 +79,6 @@ pub(super) async fn describe(executor: &Executor<'_>, plan: &mut Plan) -> Result
         plan.summary.add(ChangeAction::Change, LABEL, change);
     }
     Ok(())
-}
-
-/// Fails if an agent does not know the health check, because the load balancer would never use its node.
-async fn require_current_agents(executor: &Executor<'_>) -> Result<(), CliError> {
-    let answers = ask_nodes(executor, &executor.forest.probed_members(), 0).await;
-    if answers.iter().all(|answer| answer["status"].is_string()) {
-        return Ok(());
-    }
-
-    let message = "an agent of the forest is too old for a load balancer; nothing was changed";
-    let next = format!("first run `morpheus upgrade {} --bundled-agent`", executor.document.forest);
-    Err(CliError::new(Reason::NotSupported, message).with_next(next))
 }
 
 /// Returns the answers of those `nodes` that respond to the health check of `port`.

@@ -23,12 +23,6 @@ pub(super) async fn encrypt_routes(
 ) -> Result<(), CliError> {
     let forest = &executor.forest;
     let members = &forest.record.members.clone();
-    let reports = forest.health_reports().await;
-    if reports.iter().all(|report| report.as_ref().is_ok_and(|report| report.tunnel.is_none())) {
-        executor.cx.ui.print_warning("the routes stay in plain text, because these agents have no tunnel");
-        return Ok(());
-    }
-
     forest.machines()?.reconcile(&forest.record, &[]).await?;
     let is_ready = async |node: &NodeId| {
         let report = forest.report_following(node, &executor.document).await?;

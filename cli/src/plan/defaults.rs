@@ -67,7 +67,7 @@ impl ForestDefaults {
         if clients.local_users.is_none() {
             clients.local_users.clone_from(&self.local_users);
         } else if self.local_users.is_none() && clients.local_user_limit().is_none() {
-            // That is this forest's default, and an agent of release 0.1 would take `any` for a user.
+            // That is this forest's default, so writing it changes nothing.
             clients.local_users = None;
         }
     }

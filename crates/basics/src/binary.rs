@@ -22,9 +22,6 @@ const ELF_MAGIC: &[u8] = b"\x7fELF";
 
 /// The suffix of a binary that the share stores compressed with gzip. Digests are always those of the binary.
 pub const COMPRESSED_SUFFIX: &str = ".gz";
-/// Part of an error that only an agent contains which reads compressed binaries, as that of 0.1 does not. morpheus searches
-/// the file for it, because it cannot run an agent that is built for another platform.
-pub const READS_COMPRESSED_MARKER: &str = "neither it nor a compressed copy exists";
 
 /// The program that provides a node's NATS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, EnumString)]

@@ -28,8 +28,7 @@ mod leave;
 mod verify;
 
 const NAMED_ACCOUNTS_KEY: &str = "named_accounts";
-/// The format of the record of a NimsForest forest whose events are queued. Agents of release 0.1, which would accept events
-/// there and process none, cannot read it. Every other record has format 1.
+/// The format of the record of a NimsForest forest whose events are queued. Every other record has format 1.
 const EVENT_QUEUE_FORMAT: u64 = 2;
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
@@ -70,8 +69,6 @@ pub struct SharedClusterRecord {
     /// Whether clients are in the named default account, beside which others can exist. Otherwise they are in `$G`. The
     /// founder decides this once, because streams cannot follow their account to another name.
     pub has_named_accounts: bool,
-    /// Whether `RIVER` may keep NimsForest's events from its consumers, so that the agents feed them.
-    pub queues_events: bool,
     /// Whether the founder and a second node (the bootstrap peer) have yet to form the meta group. See
     /// [`Self::bootstrap_peer`].
     pub is_pair_bootstrap: bool,
@@ -128,10 +125,9 @@ impl ClusterRecordFile {
         self.with_fields([(NAMED_ACCOUNTS_KEY, true.into())])
     }
 
-    /// Returns this record with [`SharedClusterRecord::queues_events`] set, or `None` if it is set already.
+    /// Returns this record of a NimsForest forest that is being bootstrapped. An agent of release 0.2 queues events only then.
     #[must_use]
     pub fn with_event_queue(&self) -> Option<Self> {
-        self.record.as_ref().filter(|record| !record.queues_events)?;
         self.with_fields([(format_version::KEY, EVENT_QUEUE_FORMAT.into())])
     }
 
@@ -249,7 +245,6 @@ fn parse_record(json: &Map<String, Value>) -> Result<SharedClusterRecord, Corrup
         bootstrap_id: parse_url_safe(json.get("bootstrap_id"), "bootstrap_id")?,
         bootstrapped_at: json.get("bootstrapped_at").and_then(|time| time.as_str()?.parse().ok()),
         has_named_accounts: json.get(NAMED_ACCOUNTS_KEY).and_then(Value::as_bool).unwrap_or_default(),
-        queues_events: json.get(format_version::KEY).and_then(Value::as_u64) == Some(EVENT_QUEUE_FORMAT),
         is_pair_bootstrap: json.get(join_slots::BOOTSTRAP_PAIR_KEY) == Some(&Value::Bool(true)),
         witness,
         join_slots,

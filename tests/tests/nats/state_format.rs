@@ -33,7 +33,7 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
     grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
     let version_file = grove.path("state/format.json");
-    assert_eq!(fs::read_to_string(&version_file).unwrap(), r#"{"format_version":1}"#);
+    assert_eq!(fs::read_to_string(&version_file).unwrap(), r#"{"format_version":2}"#);
     fs::write(&version_file, r#"{"format_version":3}"#).unwrap();
     let before = snapshot(grove.dir.path());
 

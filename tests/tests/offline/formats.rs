@@ -219,13 +219,13 @@ fn sample_cluster_record_is_signed_and_names_the_founder_and_the_witness() {
     let record = verified.record.record().unwrap();
     assert_eq!(record.founder, "grove-node-1");
     assert_eq!(record.witness.as_ref().unwrap().name, "w-grove-node-1-1");
-    assert!(record.has_named_accounts && !record.queues_events);
+    assert!(record.has_named_accounts);
 }
 
 #[test]
-fn sample_cluster_record_of_format_2_queues_events() {
+fn sample_cluster_record_of_format_2_names_the_founder() {
     let file = ClusterRecordFile::parse(read_sample("0.2/share/secrets/grove.json").as_bytes()).unwrap();
-    assert!(file.record().unwrap().queues_events);
+    assert_eq!(file.record().unwrap().founder, "grove-node-1");
 }
 
 #[test]

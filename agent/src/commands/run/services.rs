@@ -30,8 +30,7 @@ use crate::nimsforest::controller;
 use crate::nimsforest::fence::LeaseFence;
 use crate::nimsforest::lease::keeper::LeaderLeaseKeeper;
 use crate::nimsforest::proxy::NimsforestClientTcpProxy;
-use crate::nimsforest::queue::holding::HoldingStreamRetirement;
-use crate::nimsforest::queue::{self, exits, logged_failures};
+use crate::nimsforest::queue::{self, exits, holding, logged_failures};
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::run_store_sync;
 use crate::nimsforest::webhooks::WebhookService;
@@ -42,7 +41,7 @@ use crate::node::{
 use crate::reconciler::probe::binaries::publish_digests;
 use crate::reconciler::{ChildSupervisors, ReconcilerOutputs, event_log, probe};
 use crate::servers::engine::EngineProperties;
-use crate::share::{BuiltInShare, ClusterRecordStore, ShareClient, fetch_documents_from_peers};
+use crate::share::{BuiltInShare, fetch_documents_from_peers};
 
 /// The parts of the node's state that services publish themselves.
 #[derive(Default)]
@@ -287,6 +286,7 @@ impl Services {
             "nimsforest-failures",
             logged_failures::follow_logged_failures(self.context.clone(), children.engine.status()),
         );
+        self.spawn("holding-stream", holding::drain(self.context.clone()));
         self.spawn("river-check", queue::await_stream(self.context.clone()));
 
         let keeper = Arc::new(LeaderLeaseKeeper::load(&self.context.settings));
@@ -304,22 +304,6 @@ impl Services {
             ),
         );
         Some(fence)
-    }
-
-    /// Starts the task that converts a NimsForest forest of release 0.1.
-    pub(super) fn start_holding_stream_retirement(
-        &mut self,
-        forest_health: &Arc<NatsHealthReportExchange>,
-        share_client: &ShareClient,
-    ) {
-        if EngineProperties::of(&self.context.settings).has_standby_server {
-            let retirement = HoldingStreamRetirement {
-                context: self.context.clone(),
-                forest_health: forest_health.clone(),
-                cluster_records: ClusterRecordStore::new(share_client.clone()),
-            };
-            self.spawn("holding-stream", retirement.run());
-        }
     }
 
     /// Stops the services, and waits for those that have work to finish.

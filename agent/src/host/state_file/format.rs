@@ -20,10 +20,9 @@ use serde_json::{Value, json};
 use crate::fault::state_dir_fault;
 use crate::host::state_file::StateFileKind;
 
-/// The newest version of the state file format that this build reads.
+/// The version of the state file format that this build writes.
 pub const VERSION: u64 = 2;
-/// The version of a node that agents of release 0.1 may run. [`VERSION`] has the same files, and marks a node whose forest
-/// queues NimsForest's events. Such an agent would accept events there, and process none.
+/// The version that releases 0.1 and 0.2 have written. It has the same files.
 const FIRST_VERSION: u64 = 1;
 
 const VERSION_KEY: &str = "format_version";
@@ -65,30 +64,12 @@ pub fn check(state_dir: &Path) -> Result<(), Fault> {
 /// # Errors
 /// [`FileError`] if the file cannot be written.
 pub fn record(state_dir: &Path) -> Result<(), FileError> {
-    if has_version(state_dir, VERSION) { Ok(()) } else { write_version(state_dir, FIRST_VERSION) }
-}
-
-/// Refuses agents of release 0.1 on this node from now on.
-///
-/// # Errors
-/// [`FileError`] if the file cannot be written.
-pub fn require_event_queue(state_dir: &Path) -> Result<(), FileError> {
-    write_version(state_dir, VERSION)
-}
-
-fn render(version: u64) -> String {
-    json!({VERSION_KEY: version}).to_string()
-}
-
-fn has_version(state_dir: &Path, version: u64) -> bool {
-    std::fs::read(path(state_dir)).is_ok_and(|existing| existing == render(version).as_bytes())
-}
-
-fn write_version(state_dir: &Path, version: u64) -> Result<(), FileError> {
-    if has_version(state_dir, version) {
+    let path = path(state_dir);
+    let text = json!({VERSION_KEY: VERSION}).to_string();
+    if std::fs::read(&path).is_ok_and(|existing| existing == text.as_bytes()) {
         return Ok(());
     }
-    write_atomic(&path(state_dir), render(version).as_bytes(), 0o600)
+    write_atomic(&path, text.as_bytes(), 0o600)
 }
 
 /// Runs `binary check-state` to find out whether another agent binary can read the state in `state_dir`.
@@ -119,6 +100,8 @@ pub async fn check_with(binary: &Path, state_dir: &Path) -> Result<(), Fault> {
 mod tests {
     use std::fs;
 
+    use forest_basics::testing::read_sample;
+
     use super::*;
 
     #[test]
@@ -130,7 +113,7 @@ mod tests {
             }
             assert_eq!(check(dir.path()), Ok(()), "{content:?}");
             record(dir.path()).unwrap();
-            assert_eq!(fs::read_to_string(path(dir.path())).unwrap(), r#"{"format_version":1}"#);
+            assert_eq!(fs::read_to_string(path(dir.path())).unwrap(), read_sample("0.2/node/format.json"));
             assert_eq!(check(dir.path()), Ok(()));
         }
     }
@@ -144,20 +127,6 @@ mod tests {
             assert_eq!(fault.reason, Reason::StateFormat);
             assert!(fault.message.contains(&format!("state format {version},")), "{fault}");
         }
-    }
-
-    #[test]
-    fn raised_version_outlasts_the_next_start() {
-        let dir = tempfile::tempdir().unwrap();
-        require_event_queue(dir.path()).unwrap();
-
-        record(dir.path()).unwrap();
-
-        assert_eq!(check(dir.path()), Ok(()));
-        assert_eq!(
-            fs::read_to_string(path(dir.path())).unwrap(),
-            forest_basics::testing::read_sample("0.2/node/format.json")
-        );
     }
 
     #[test]

@@ -237,8 +237,7 @@ impl LeaderLeaseKeeper {
             let _ = std::fs::remove_file(path);
             return;
         };
-        // An older agent compares the id with the kernel's text, which ends with a line break.
-        let result = serde_json::to_vec(&(boot + "\n", held))
+        let result = serde_json::to_vec(&(boot, held))
             .map_err(anyhow::Error::from)
             .and_then(|text| Ok(atomic_file::write_atomic(path, &text, 0o600)?));
         if let Err(err) = result {
@@ -250,6 +249,7 @@ impl LeaderLeaseKeeper {
 /// Returns the lease in the `persisted` file if it is known to be from the `current_boot`. Its times count from that boot.
 fn parse_held_lease(persisted: &[u8], current_boot: io::Result<String>) -> Option<HeldNimsforestLeaderLease> {
     let (boot, held): (String, _) = serde_json::from_slice(persisted).ok()?;
+    // Release 0.2 ends the id with a line break.
     if boot.trim_end() == current_boot.ok()? { Some(held) } else { None }
 }
 
@@ -274,7 +274,6 @@ mod tests {
         assert!(parse_held_lease(&persisted_in("a\n"), Ok("b".to_owned())).is_none());
     }
 
-    /// An older agent persisted an empty id if it could not read one.
     #[test]
     fn held_lease_is_not_restored_if_the_boot_id_is_unreadable() {
         assert!(parse_held_lease(&persisted_in(""), Err(io::ErrorKind::PermissionDenied.into())).is_none());

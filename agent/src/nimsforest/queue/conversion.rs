@@ -1,8 +1,7 @@
-//! Turns `RIVER` into a queue. It has NimsForest's own form in a forest of release 0.1, after the restore of such a forest's
-//! backup, and after the import of a store.
+//! Turns `RIVER` into a queue. It has NimsForest's own form when it is new, after the restore of a backup of release 0.1, and
+//! after the import of a store.
 //!
-//! An agent of release 0.1 would accept events into a queue and process none, so the cluster record must allow the conversion
-//! first ([`super::holding`]). Every step can be repeated, and works while NimsForest runs as well as before its start.
+//! Every step can be repeated, and works while NimsForest runs as well as before its start.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use forest_jetstream::monitor::MonitoringClient;
 use futures::future::join_all;
 
 use super::store::EventStore;
-use super::{EVENT_SUBJECTS, holding, is_queue, make_queue};
+use super::{EVENT_SUBJECTS, is_queue, make_queue};
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
 use crate::nimsforest::streams::{self, RIVER};
@@ -30,11 +29,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for NimsForest's own consumers to finish. They never acknowledge an event that they cannot decode.
 const OBSERVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for which a running NimsForest may lack the queue before that is reported. An upgrade takes less.
+/// Time for which a running NimsForest may lack the queue before that is reported.
 const RISK_THRESHOLD: Duration = Duration::from_mins(10);
 
-/// Makes sure that a starting NimsForest, whose trees consume before its nims listen, finds no event for the `watched`
-/// subjects. `nats` must be connected to the standby server, and NimsForest must not be running anywhere.
+/// Makes sure that a starting NimsForest, whose trees consume before its nims listen, finds no event. `nats` must be
+/// connected to the standby server, and NimsForest must not be running anywhere.
 ///
 /// # Errors
 /// Fails if a request keeps failing. No event is lost, and the next call continues the work.
@@ -42,14 +41,9 @@ pub async fn prepare_start(
     nats: &NatsClient,
     settings: &AgentSettings,
     share: &ObservedShare,
-    watched: &[String],
 ) -> NatsResult<()> {
     streams::ensure_streams_on(nats, settings.node.as_str()).await?;
-    let attempt = || convert(nats, settings, share);
-    if !Poller::new(STEP_TIMEOUT, POLL_INTERVAL).until(attempt).await? {
-        holding::set_aside(nats, settings.node.as_str(), watched).await?;
-    }
-    Ok(())
+    Poller::new(STEP_TIMEOUT, POLL_INTERVAL).until(|| convert(nats, settings, share)).await
 }
 
 /// Returns once `RIVER` is a queue. Until then, the running NimsForest consumes it itself.
@@ -57,25 +51,19 @@ pub(super) async fn await_queue(nats: &NatsClient, context: &NodeContext) {
     let poller = Poller::without_timeout(RETRY_INTERVAL);
     loop {
         let share = context.observed.borrow().share.clone();
-        let risk = match convert(nats, &context.settings, &share).await {
-            Ok(true) => return,
-            Ok(false) => "the upgrade from release 0.1 is not finished on every node".to_owned(),
-            Err(err) => format!("{RIVER} cannot be converted: {err}"),
-        };
+        let Err(err) = convert(nats, &context.settings, &share).await else { return };
         if poller.elapsed() >= RISK_THRESHOLD {
+            let risk = format!("{RIVER} cannot be converted: {err}");
             context.observed.borrow().nimsforest.queue.set_risk(Some(risk));
         }
         poller.pause().await;
     }
 }
 
-/// Converts `RIVER` as far as necessary. Returns whether it is a queue, which it is not only if that is not allowed yet.
-async fn convert(nats: &NatsClient, settings: &AgentSettings, share: &ObservedShare) -> NatsResult<bool> {
+/// Converts `RIVER` as far as necessary.
+async fn convert(nats: &NatsClient, settings: &AgentSettings, share: &ObservedShare) -> NatsResult<()> {
     let river = hedge_request(|| nats.stream_info(RIVER)).await?;
     if !is_queue(&river.config) {
-        if !share.queues_events() {
-            return Ok(false);
-        }
         nats.update_stream(RIVER, make_queue).await?;
         tracing::info!("{RIVER} now keeps each event until it is finished");
         wait_for_replicas(settings, share).await;
@@ -84,7 +72,7 @@ async fn convert(nats: &NatsClient, settings: &AgentSettings, share: &ObservedSh
 
     // The transform applies to the copies of the events that were stored before it.
     while EventStore::river(nats).move_batch(EVENT_SUBJECTS, str::to_owned).await? > 0 {}
-    Ok(true)
+    Ok(())
 }
 
 /// Waits until the servers that respond have the new configuration. Each replica applies the transform by itself, so one

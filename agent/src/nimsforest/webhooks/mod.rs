@@ -14,8 +14,8 @@
 //! later. A request that may have reached NimsForest is neither sent again nor stored, and one that may have been stored
 //! is sent only from there.
 //!
-//! The agents check no signature, because the rules differ between NimsForest's builds. An agent of release 0.1 neither stores
-//! nor delivers, so stored requests wait for a later one. A forest that has shrunk below three nodes only delivers.
+//! The agents check no signature, because the rules differ between NimsForest's builds.
+//! A forest that has shrunk below three nodes only delivers.
 //!
 //! The service has its own thread, so that no sender can delay the renewal of the leader lease.
 

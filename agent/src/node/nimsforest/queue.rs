@@ -184,11 +184,6 @@ impl EventQueueHandle {
         FeedPause(self.clone())
     }
 
-    /// Returns whether no further batch may be handed over now.
-    pub fn is_paused(&self) -> bool {
-        self.0.borrow().is_paused()
-    }
-
     /// Keeps further batches from the process `pid` permanently. Returns the time until which its stop may wait for it,
     /// which a second call does not postpone.
     pub fn begin_stop(&self, pid: u32) -> Instant {

@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::ClusterRecordProblem;
 use forest_shared_file::FileReadError;
 
 use crate::host::opened_share::OpenedShare;
-use crate::host::state_file::{StateFileKind, format};
+use crate::host::state_file::StateFileKind;
 use crate::membership::removal_marker::removed_fault;
 use crate::node::{ObservedClusterRecord, ObservedNodeState, ObservedShare, ObservedStateUpdate};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
@@ -103,14 +102,6 @@ impl ClusterRecordStore {
                 cache_record(&settings.state_dir, signed);
                 // The file rarely exists, and the next pass tries again.
                 let _ = std::fs::remove_file(StateFileKind::BootstrapConsent.path(&settings));
-            }
-            if view.record.record().is_some_and(|record| record.queues_events)
-                && let Err(err) = format::require_event_queue(&settings.state_dir)
-            {
-                tracing::warn!(
-                    err = format_chain(&err),
-                    "failed to write the state directory's format version"
-                );
             }
             Ok(Vec::new())
         }))

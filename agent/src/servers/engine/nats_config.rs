@@ -36,8 +36,6 @@ use crate::servers::engine::tls_files::ServerTlsFiles;
 
 pub(crate) use forest_core::spec::server_config::quote;
 
-pub use self::permissions::IngressSubjectRules;
-
 /// The entries of `jetstream.limits` that lift the limit of 1,000 consumers per stream, which nats-server 2.15 introduced.
 ///
 /// An older server rejects the key unless it is used as a variable, so it is assigned to an option that is reset at once.
@@ -109,7 +107,8 @@ pub enum NatsServerRole<'a> {
         clients: &'a ExternalClientSettings,
         certificate: &'a Path,
         limits: IngressClientLimits,
-        rules: IngressSubjectRules,
+        /// The subjects that even an unrestricted user can neither publish nor subscribe to.
+        denied: &'a [&'a str],
         monitor: Option<SocketAddr>,
     },
 }
@@ -178,9 +177,6 @@ impl NatsServerConfigInputs<'_> {
         let mut text = NatsConfigTextBuilder::default();
         text.comment("written by forest-agent; changes are overwritten");
         operator::add_options(&mut text, self, options);
-        let event_mapping = options.event_mapping();
-        text.default_mappings
-            .extend(event_mapping.map(|(source, destination)| (source.to_owned(), destination.into())));
 
         text.value("server_name", &quote(self.name.as_bytes()));
         text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
@@ -220,7 +216,7 @@ impl NatsServerConfigInputs<'_> {
         }
 
         if let Some(cluster) = &self.cluster {
-            if let NatsServerRole::Ingress { clients, certificate, limits, rules, monitor } = self.role {
+            if let NatsServerRole::Ingress { clients, certificate, limits, denied, monitor } = self.role {
                 if let Some(monitor) = monitor {
                     text.value("http", &quote(monitor.to_string().as_bytes()));
                 }
@@ -230,7 +226,7 @@ impl NatsServerConfigInputs<'_> {
                     &mut text,
                     options,
                     clients,
-                    rules,
+                    denied,
                     cluster,
                     self.client_listen.port(),
                 );
@@ -375,14 +371,6 @@ impl NatsConfigTextBuilder {
     /// Adds the `mappings` block, unless it would be empty. A second block would silently replace the first.
     fn mappings(&mut self, mappings: &Map<String, Value>) {
         if !mappings.is_empty() {
-            self.block("mappings", |block| block.entries(mappings));
-        }
-    }
-
-    /// Adds the top-level `mappings`. A reload keeps the previous ones unless there is a block, so a server that may have had
-    /// an event mapping gets even an empty one (`findings/nats-server-keeps-mappings-at-a-reload.sh`).
-    fn top_level_mappings(&mut self, mappings: &Map<String, Value>, options: &NodeServerOptions) {
-        if options.event_route.is_some() || !mappings.is_empty() {
             self.block("mappings", |block| block.entries(mappings));
         }
     }

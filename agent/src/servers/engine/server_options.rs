@@ -39,16 +39,6 @@ pub struct NodeServerOptions {
     /// The dotted keys of the spec that agent.yaml overrides.
     pub overridden: Vec<String>,
     pub(super) secrets: Vec<Secret>,
-    /// The destination of the events of the servers' clients. It is `None` unless the engine is NimsForest.
-    pub event_route: Option<EventRoute>,
-}
-
-/// The stream in which a server beside NimsForest stores its clients' events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EventRoute {
-    River,
-    /// `HELD`, which a forest of release 0.1 needs until it is converted.
-    HoldingStream,
 }
 
 /// Returns the dotted keys of the limits that agent.yaml sets, among those that a remedy may advise raising in the spec.
@@ -111,23 +101,12 @@ impl NodeServerOptions {
         options.check_consistency().map_err(to_fault)?;
         encryption::require_readable(settings, options.encryption_digest().as_deref())?;
         let secrets = local_secrets.into_values().chain(signed.secrets.values().cloned()).collect();
-        Ok(Self { options, accounts: BTreeMap::new(), jetstream, overridden, secrets, event_route: None })
+        Ok(Self { options, accounts: BTreeMap::new(), jetstream, overridden, secrets })
     }
 
     /// Returns these options for a forest that has `accounts`.
     pub fn with_accounts(self, accounts: BTreeMap<String, Map<String, Value>>) -> Self {
         Self { accounts, ..self }
-    }
-
-    /// Sets [`Self::event_route`] for a forest whose `RIVER` `is_queue`, or is not yet.
-    pub fn with_event_queue(self, settings: &AgentSettings, is_queue: bool) -> Self {
-        let route = if is_queue { EventRoute::River } else { EventRoute::HoldingStream };
-        Self { event_route: EngineProperties::of(settings).has_standby_server.then_some(route), ..self }
-    }
-
-    /// Returns the source and the destination of the subject mapping that [`Self::event_route`] needs.
-    pub fn event_mapping(&self) -> Option<(&'static str, &'static str)> {
-        (self.event_route == Some(EventRoute::HoldingStream)).then_some(("river.>", "held.new.river.>"))
     }
 
     /// Returns the JetStream domain of the engines.

@@ -1,8 +1,8 @@
 //! The directory on the share from which cloud nodes fetch binaries. Nodes are directed only to files
 //! whose digests an operator has signed.
 //!
-//! A binary is stored as `NAME.gz`, or as `NAME` for an agent of 0.1, which reads nothing else. The signed document and
-//! the nodes' configuration always have `NAME`, and later agents take either file.
+//! A binary is uploaded as `NAME.gz`, and a share may still have `NAME` from release 0.1. The signed document and the nodes'
+//! configuration always have `NAME`, and the agents take either file.
 
 use std::io::{Read, Write as _};
 use std::sync::Arc;
@@ -57,27 +57,22 @@ impl StoredForm {
     pub(super) fn path(self, file: &str) -> String {
         format!("{SHARE_BIN_DIR}/{}", self.name(file))
     }
+}
 
-    /// Converts a `binary` to this form. The work starts at once, on another thread.
-    pub(super) fn encode(self, binary: Arc<Vec<u8>>) -> impl Future<Output = Result<Arc<Vec<u8>>, CliError>> {
-        let task = tokio::task::spawn_blocking(move || -> std::io::Result<_> {
-            if self == Self::Plain {
-                return Ok(binary);
-            }
-            let mut encoder = GzEncoder::new(Vec::new(), COMPRESSION);
-            encoder.write_all(&binary)?;
-            encoder.finish().map(Arc::new)
-        });
-        async move {
-            let result = task.await.map_err(|_| CliError::panicked())?;
-            result.map_err(|err| {
-                CliError::new(Reason::LocalState, format!("failed to compress a binary: {err}"))
-            })
-        }
+/// Compresses a `binary`. The work starts at once, on another thread.
+pub(super) fn compress(binary: Arc<Vec<u8>>) -> impl Future<Output = Result<Arc<Vec<u8>>, CliError>> {
+    let task = tokio::task::spawn_blocking(move || {
+        let mut encoder = GzEncoder::new(Vec::new(), COMPRESSION);
+        encoder.write_all(&binary)?;
+        encoder.finish().map(Arc::new)
+    });
+    async move {
+        let result = task.await.map_err(|_| CliError::panicked())?;
+        result.map_err(|err| CliError::new(Reason::LocalState, format!("failed to compress a binary: {err}")))
     }
 }
 
-/// Returns the form in which `store` has `artifact`. Of two, it is the plain one, which every agent reads.
+/// Returns the form in which `store` has `artifact`. Of two, it is the plain one, which the agents prefer.
 pub(super) async fn find_stored(
     store: &WebDavArtifactStore,
     artifact: &ShareArtifactRef,
@@ -90,20 +85,19 @@ pub(super) async fn find_stored(
     Ok(None)
 }
 
-/// Stores `binary` as `artifact` in this `form`.
+/// Stores `binary` as `artifact`.
 pub(super) async fn upload(
     store: &WebDavArtifactStore,
     artifact: &ShareArtifactRef,
-    form: StoredForm,
     binary: &Arc<Vec<u8>>,
     progress: &mut ProgressReporter,
 ) -> Result<(), CliError> {
-    let bytes = form.encode(Arc::clone(binary)).await?;
+    let bytes = compress(Arc::clone(binary)).await?;
     let task = format!("uploading {}", artifact.file);
     let length = bytes.len() as u64;
     progress.set_transfer_progress(&task, 0, length);
     let show = |sent| progress.set_transfer_progress(&task, sent, length);
-    store.upload(SHARE_BIN_DIR, &form.name(&artifact.file), &bytes, show).await?;
+    store.upload(SHARE_BIN_DIR, &StoredForm::Compressed.name(&artifact.file), &bytes, show).await?;
     progress.finish(&task, &describe_upload(length));
     Ok(())
 }

@@ -62,7 +62,7 @@ impl MachineOrder for HetznerOrder<'_> {
         let binaries = &preflight.files.binaries;
         let cache = ArtifactCache::of(record, &provider.env)?;
         preflight.files.store(&cache)?;
-        let upload_plan = UploadPlan::make(provider, &preflight.files, &cache).await?;
+        let upload_plan = UploadPlan::make(provider, &preflight.files).await?;
         let uploads = upload_plan.start(provider, &cache)?;
 
         let share = &provider.registry_client;

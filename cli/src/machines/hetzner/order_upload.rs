@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use tokio::sync::watch;
 
-use super::artifacts::{SHARE_BIN_DIR, StoredForm, describe_upload, find_stored};
+use super::artifacts::{SHARE_BIN_DIR, StoredForm, compress, describe_upload, find_stored};
 use super::context::HetznerProvider;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::set::NodeBinarySet;
@@ -19,8 +19,6 @@ use crate::ui::progress::ProgressReporter;
 pub(super) struct UploadPlan {
     /// The form in which new servers download the agent.
     pub(super) agent_form: StoredForm,
-    /// The form of the `missing` binaries.
-    form: StoredForm,
     missing: Vec<ShareArtifactRef>,
 }
 
@@ -36,28 +34,18 @@ enum UploadState {
 }
 
 impl UploadPlan {
-    /// Finds out which of `files` the share lacks in a form that their agent reads.
-    pub(super) async fn make(
-        provider: &HetznerProvider,
-        files: &NodeBinarySet,
-        cache: &ArtifactCache,
-    ) -> Result<Self, CliError> {
-        let form =
-            if files.agent_reads_compressed(cache) { StoredForm::Compressed } else { StoredForm::Plain };
+    /// Finds out which of `files` the share lacks.
+    pub(super) async fn make(provider: &HetznerProvider, files: &NodeBinarySet) -> Result<Self, CliError> {
         let binaries = &files.binaries;
         let artifacts: Vec<_> = binaries.witness.iter().chain([&binaries.engine, &binaries.agent]).collect();
         let stored = artifacts.iter().map(|artifact| find_stored(&provider.artifact_store, artifact));
         let stored = try_join_all(stored).await?;
 
-        let mut plan = Self { agent_form: form, form, missing: Vec::new() };
+        let mut plan = Self { agent_form: StoredForm::Compressed, missing: Vec::new() };
         for (artifact, stored) in artifacts.into_iter().zip(stored) {
             match stored {
                 // The script of a new server reads both forms.
                 Some(stored) if *artifact == binaries.agent => plan.agent_form = stored,
-                // Another forest may have compressed it. Without a copy here, this forest has, so its agent reads it.
-                Some(StoredForm::Compressed) if form == StoredForm::Plain && cache.contains(artifact) => {
-                    plan.missing.push(artifact.clone());
-                }
                 Some(_) => {}
                 None => plan.missing.push(artifact.clone()),
             }
@@ -78,7 +66,8 @@ impl UploadPlan {
         let mut uploads = Vec::new();
         for artifact in &self.missing {
             let (sender, receiver) = watch::channel(UploadState::Waiting);
-            queue.push((self.form.name(&artifact.file), self.form.encode(cache.read(artifact)?), sender));
+            let name = StoredForm::Compressed.name(&artifact.file);
+            queue.push((name, compress(cache.read(artifact)?), sender));
             uploads.push((artifact.clone(), receiver));
         }
 

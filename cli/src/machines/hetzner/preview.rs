@@ -9,7 +9,6 @@ use super::offers::HetznerServerOffer;
 use super::order_upload::UploadPlan;
 use super::preflight::HetznerPreflightResult;
 use super::user_data::{CloudInitDataInputs, MASK};
-use crate::binaries::cache::ArtifactCache;
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::machines::plant_preview::{
@@ -28,12 +27,11 @@ pub(super) async fn render(
 
     let binaries = &preflight.files.binaries;
     let launch_options = &record.launch_options;
-    let cache = ArtifactCache::of(record, &provider.env)?;
     let inputs = CloudInitDataInputs {
         forest: &record.id,
         operator: placeholder_operator_section(),
         binaries,
-        agent_form: UploadPlan::make(provider, &preflight.files, &cache).await?.agent_form,
+        agent_form: UploadPlan::make(provider, &preflight.files).await?.agent_form,
         launch_options,
     };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));

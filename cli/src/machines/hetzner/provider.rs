@@ -12,10 +12,10 @@ use forest_core::spec::MachineProviderKind;
 use forest_hetzner::types::{CloudServer, CloudServerStatus};
 use tokio::process::Command;
 
-use super::artifacts::{StoredForm, find_stored, mounted_bin_dir, upload};
+use super::artifacts::{find_stored, mounted_bin_dir, upload};
 use super::context::HetznerProvider;
 use super::destroy::{SERVER_DELETE_TIMEOUT, delete_servers, destroy_forest};
-use super::hosts::{node_hosts, probe_target};
+use super::hosts::node_hosts;
 use super::inventory::CloudInventory;
 use super::order::HetznerOrder;
 use super::pending_passwords::{PendingSubaccountPasswords, SubaccountDelivery};
@@ -172,7 +172,7 @@ impl Machines for HetznerProvider {
     ) -> Result<Box<dyn Transport + 'a>, CliError> {
         let server = self.require_server(record, node)?;
         let ssh = self.ssh_client(record, &server)?;
-        Ok(Box::new(CloudTransport { ssh, provider: self, forest: record.id.clone(), server }))
+        Ok(Box::new(CloudTransport { ssh, provider: self, forest: record.id.clone() }))
     }
 
     async fn destroy(&self, record: &ForestRecord, node: &NodeId) -> Result<(), CliError> {
@@ -265,7 +265,6 @@ struct CloudTransport<'a> {
     ssh: CloudSshClient,
     provider: &'a HetznerProvider,
     forest: ForestId,
-    server: CloudServer,
 }
 
 #[async_trait(?Send)]
@@ -303,17 +302,6 @@ impl Transport for CloudTransport<'_> {
     }
 }
 
-impl CloudTransport<'_> {
-    /// Returns the smallest form of a binary that the node's running agent is known to read.
-    async fn readable_form(&self) -> StoredForm {
-        let Some(target) = probe_target(&self.server) else { return StoredForm::Plain };
-        match self.provider.http.health(&target).await.ok().and_then(|health| health.report.release_id) {
-            Some(release) if !release.starts_with("0.1.") => StoredForm::Compressed,
-            _ => StoredForm::Plain,
-        }
-    }
-}
-
 #[async_trait(?Send)]
 impl StagingArea for CloudTransport<'_> {
     fn path_on_node(&self) -> String {
@@ -321,11 +309,7 @@ impl StagingArea for CloudTransport<'_> {
     }
 
     async fn has(&self, artifact: &ShareArtifactRef) -> Result<bool, CliError> {
-        Ok(match find_stored(&self.provider.artifact_store, artifact).await? {
-            Some(StoredForm::Plain) => true,
-            Some(form) => form == self.readable_form().await,
-            None => false,
-        })
+        Ok(find_stored(&self.provider.artifact_store, artifact).await?.is_some())
     }
 
     async fn put(
@@ -334,7 +318,7 @@ impl StagingArea for CloudTransport<'_> {
         bytes: &Arc<Vec<u8>>,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        upload(&self.provider.artifact_store, artifact, self.readable_form().await, bytes, progress).await
+        upload(&self.provider.artifact_store, artifact, bytes, progress).await
     }
 }
 

@@ -26,7 +26,8 @@ pub struct NimsforestEventsReport {
     pub unfinished: u64,
     /// The unplanned exits of the last ten minutes that this node knows of, oldest first.
     pub exits: Vec<NimsforestExitReport>,
-    /// Whether a server of this node may still divert its clients' events to `HELD`, the holding stream of release 0.1.
+    /// Always `false`. The programs of release 0.2 cannot read a report without it.
+    #[serde(default)]
     pub uses_holding_stream: bool,
 }
 

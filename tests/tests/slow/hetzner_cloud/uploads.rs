@@ -1,13 +1,14 @@
-//! The upload of binaries to the share, which overlaps with the order of servers and is compressed where agents read that.
+//! The upload of binaries to the share, which overlaps with the order of servers.
 
 use std::fs;
+use std::process::Command;
 
-use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
-use forest_tests::cloud::{CLI_HOST, CloudServerSimulationMode, SimulatedCloud};
+use forest_tests::cloud::cli_host::{run_command, wait_for_output};
+use forest_tests::cloud::{CLI_HOST, CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
 use forest_tests::command::RunningCommand;
+use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
-use forest_tests::{nats, previous_release};
 use rustix::process::Signal;
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing};
@@ -80,35 +81,23 @@ fn servers_are_ordered_during_the_upload_wait_for_it_and_are_named_if_it_fails()
     cli.run(&["node", "repair", "grove", "--yes"]).assert_exit_code(0);
     assert_eq!(cloud.api.project().resources("servers").len(), 2);
 
+    uncompressed_binaries_of_release_0_1_serve_a_new_node(&cloud, &cli);
+
     cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
     assert_no_leftovers(&cloud);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn binaries_are_compressed_only_once_the_forest_has_left_the_agent_of_release_0_1() {
-    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    let old = previous_release::programs_dir();
-    let mut plant =
-        cli.command_with_binary(&old.join("morpheus"), &["plant", "cloud", "small", "--name", "grove"]);
-    plant.arg("--agent-binary").arg(old.join("forest-agent")).arg("--engine-binary").arg(nats::previous());
-    run_command(&mut plant).assert_exit_code(0);
-    cloud.grant_ssh_access(&cli);
-
-    delete_binaries(&cloud);
-    cli.run(&["grow", "grove", "--nodes", "1", "--yes"]).assert_exit_code(0);
-    assert_eq!(compressed_binaries(&cloud), [false, false]);
-
-    cloud.grant_ssh_access(&cli);
-    let upgrade = |option: &str, binary: &std::path::Path| {
-        run_command(cli.command(&["upgrade", "grove", "--yes", option]).arg(binary)).assert_exit_code(0)
-    };
-    upgrade("--agent-binary", &stripped_agent_binary());
-    upgrade("--engine-binary", &nats::server());
-    assert_eq!(compressed_binaries(&cloud), [false, true]);
-
-    // Another device has no copies, and uses both forms as they are.
+fn uncompressed_binaries_of_release_0_1_serve_a_new_node(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
+    let mut unpack = Command::new("sh");
+    run_command(unpack.args(["-c", "gzip -d ./*.gz"]).current_dir(cloud.share_dir().join("bin")))
+        .assert_exit_code(0);
+    // Another device has no copies to upload.
     fs::remove_dir_all(cli.path(".local/state/morpheus/artifacts")).unwrap();
+
     cli.run(&["grow", "grove", "--nodes", "1", "--yes"]).assert_exit_code(0);
-    assert_eq!(compressed_binaries(&cloud), [false, true]);
+
+    assert_eq!(compressed_binaries(cloud), [false, false]);
 }

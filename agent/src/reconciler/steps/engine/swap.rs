@@ -22,7 +22,6 @@ use super::EngineReconcileStep;
 use super::action::EngineProcessAction;
 use super::desired::EngineRunSpec;
 use crate::host::blocking::run_blocking;
-use crate::nimsforest::forest_yaml::{ForestYaml, watched_subjects};
 use crate::nimsforest::plan::single_replica_on;
 use crate::nimsforest::queue::conversion;
 use crate::nimsforest::streams;
@@ -136,12 +135,11 @@ impl EngineReconcileStep {
         let signed_files = observed.share.engine_files();
         let downgrade_guard = self.downgrade_guard.clone();
         let spec = nimsforest_spec.clone();
-        let watched_subjects = run_blocking(move || {
+        run_blocking(move || {
             files::install(&settings, &signed_files)?;
             downgrade_guard.check_binary(&spec.command.binary)?;
             spec.command.service_user()?;
-            spec.write()?;
-            Ok(watched_subjects(ForestYaml::read(&spec.command).as_ref()))
+            spec.write()
         })
         .await?;
 
@@ -160,9 +158,7 @@ impl EngineReconcileStep {
         wait_until_consumer_unbound(&client).await.map_err(to_fault)?;
         self.move_streams_to_founder(observed, &client).await.map_err(to_fault)?;
         streams::advance_humus_to_decomposer(&client).await.map_err(to_fault)?;
-        conversion::prepare_start(&client, &self.settings, &observed.share, &watched_subjects)
-            .await
-            .map_err(to_fault)?;
+        conversion::prepare_start(&client, &self.settings, &observed.share).await.map_err(to_fault)?;
 
         self.transfer_meta_leadership(observed).await;
         if is_start_cancelled(observed) {

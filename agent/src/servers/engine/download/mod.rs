@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use bytes::Bytes;
 use flate2::read::GzDecoder;
-use forest_basics::binary::{COMPRESSED_SUFFIX, READS_COMPRESSED_MARKER, Sha256Hasher, redact_url};
+use forest_basics::binary::{COMPRESSED_SUFFIX, Sha256Hasher, redact_url};
 use forest_basics::error::format_chain;
 use forest_basics::fault::Fault;
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
@@ -98,7 +98,7 @@ pub fn open_source(path: &Path) -> io::Result<Box<dyn Read>> {
     compressed.push(COMPRESSED_SUFFIX);
     match open_configured(Path::new(&compressed)) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => {
-            Err(io::Error::new(err.kind(), READS_COMPRESSED_MARKER))
+            Err(io::Error::new(err.kind(), "neither it nor a compressed copy exists"))
         }
         result => Ok(Box::new(GzDecoder::new(result?))),
     }

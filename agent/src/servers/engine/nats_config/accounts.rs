@@ -11,7 +11,7 @@ use forest_core::spec::server_config::render_entry;
 use serde_json::{Map, Value, json};
 
 use super::protocols::domain_mappings;
-use super::{IngressSubjectRules, NatsClusterConfig, NatsConfigTextBuilder, logins, quote, system_users};
+use super::{NatsClusterConfig, NatsConfigTextBuilder, logins, quote, system_users};
 use crate::servers::engine::login_option::{agent_login_option, nkey_login_option};
 use crate::servers::engine::server_options::NodeServerOptions;
 
@@ -48,7 +48,7 @@ pub(super) fn render_local(
         }
     });
     if node.accounts.is_empty() {
-        text.top_level_mappings(&mappings, node);
+        text.mappings(&mappings);
     } else {
         text.value("no_auth_user", &quote(ANONYMOUS_LOGIN.as_bytes()));
     }
@@ -59,7 +59,7 @@ pub(super) fn render_external(
     text: &mut NatsConfigTextBuilder,
     node: &NodeServerOptions,
     clients: &ExternalClientSettings,
-    rules: IngressSubjectRules,
+    denied: &[&str],
     cluster: &NatsClusterConfig<'_>,
     port: u16,
 ) {
@@ -74,7 +74,7 @@ pub(super) fn render_external(
     let render_users = |block: &mut NatsConfigTextBuilder, account: &str| {
         let users = clients.users.iter().filter(|user| logins::server_account(user) == account);
         let mut entries: Vec<_> =
-            users.flat_map(|user| logins::render(clients, user, rules, &domains)).collect();
+            users.flat_map(|user| logins::render(clients, user, denied, &domains)).collect();
         if account == SYSTEM_ACCOUNT && clients.accepts(ClientProtocol::Mqtt) {
             entries.push(system_users::render_agent_login(cluster.key, port));
         }
@@ -102,7 +102,7 @@ pub(super) fn render_external(
     if node.accounts.is_empty() {
         // This block is needed even if it is empty. A server that has only system users would admit anonymous clients.
         text.block("authorization", |block| render_users(block, DEFAULT_ACCOUNT));
-        text.top_level_mappings(&default_mappings, node);
+        text.mappings(&default_mappings);
     }
 }
 

@@ -6,7 +6,7 @@ use forest_core::spec::{ClientProtocol, UserProtocol};
 use serde_json::json;
 
 use super::permissions::render_permissions;
-use super::{IngressSubjectRules, quote, system_users};
+use super::{quote, system_users};
 
 /// The server's connection types for each protocol.
 const CONNECTION_TYPES: [(UserProtocol, &[&str]); 4] = [
@@ -25,7 +25,7 @@ pub(super) fn server_account(user: &ExternalNatsUser) -> &str {
 pub(super) fn render(
     clients: &ExternalClientSettings,
     user: &ExternalNatsUser,
-    rules: IngressSubjectRules,
+    denied: &[&str],
     domains: &[&str],
 ) -> Vec<String> {
     let is_allowed = |protocol: UserProtocol| match protocol {
@@ -44,7 +44,7 @@ pub(super) fn render(
         let permissions = if user.spec.system {
             system_users::render_permissions(user)
         } else {
-            render_permissions(user, rules, domains, admits(UserProtocol::Mqtt))
+            render_permissions(user, denied, domains, admits(UserProtocol::Mqtt))
         };
         Some(format!("{{{credentials}, allowed_connection_types: {}{permissions}}}", json!(types)))
     };

@@ -7,51 +7,25 @@ use forest_core::spec::SubjectPermissions;
 use super::protocols::domain_mappings;
 use super::quote;
 
-/// The rules that the forest's engine adds for all external users.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct IngressSubjectRules {
-    /// The source and destination of a mapping for the clients' messages. The source has the form `TOKEN.>`.
-    pub mapping: Option<(&'static str, &'static str)>,
-    /// The subjects that even an unrestricted user can neither publish nor subscribe to.
-    pub denied: &'static [&'static str],
+/// Returns `subjects`, and the form that a leaf node's API requests among them have with a JetStream domain.
+fn in_any_domain(subjects: &[&str]) -> Vec<String> {
+    let requests = subjects.iter().filter_map(|subject| subject.strip_prefix("$JS.API."));
+    let with_domain = requests.map(|request| format!("$JS.*.API.{request}"));
+    subjects.iter().copied().map(str::to_owned).chain(with_domain).collect()
 }
 
-impl IngressSubjectRules {
-    /// Returns the subjects to which the mapping turns those that match `filter`.
-    fn mapped_filter(self, filter: &str) -> Option<String> {
-        let (source, destination) = self.mapping?;
-        let (first, rest) = filter.split_once('.')?;
-        if first != "*" && source.strip_suffix(".>") != Some(first) {
-            return None;
-        }
-        Some(destination.replace('>', rest))
-    }
-
-    /// Returns `filters` together with the subjects to which the mapping turns them.
-    fn with_mapped(self, filters: &[String]) -> impl Iterator<Item = String> {
-        filters.iter().cloned().chain(filters.iter().filter_map(move |filter| self.mapped_filter(filter)))
-    }
-
-    /// Returns the denied subjects, and the form that a leaf node's API requests have with a JetStream domain.
-    fn denied_subjects(self) -> Vec<String> {
-        let requests = self.denied.iter().filter_map(|subject| subject.strip_prefix("$JS.API."));
-        let with_domain = requests.map(|request| format!("$JS.*.API.{request}"));
-        self.denied.iter().copied().map(str::to_owned).chain(with_domain).collect()
-    }
-}
-
-/// Renders the `permissions` field of a user entry, or nothing if the user may do everything. `serves_mqtt` says whether
-/// the entry admits MQTT clients.
+/// Renders the `permissions` field of a user entry, or nothing if the user may do everything. No user gets the `denied`
+/// subjects. `serves_mqtt` says whether the entry admits MQTT clients.
 ///
 /// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever
 /// its publish list says. Responders get explicit publish permissions on inbox prefixes instead.
 pub(super) fn render_permissions(
     user: &ExternalNatsUser,
-    rules: IngressSubjectRules,
+    denied: &[&str],
     domains: &[&str],
     serves_mqtt: bool,
 ) -> String {
-    let denied = rules.denied_subjects();
+    let denied = in_any_domain(denied);
     let (publish, subscribe) = match user.subject_permissions() {
         None if denied.is_empty() => return String::new(),
         None => {
@@ -59,10 +33,10 @@ pub(super) fn render_permissions(
             (permission.clone(), permission)
         }
         Some(SubjectPermissions { publish, subscribe }) => {
-            // The server checks a client's subject after the mapping, and a leaf node's before it
+            // The server checks a client's subject after a domain's mapping, and a leaf node's before it
             // (findings/nats-server-checks-permissions-after-a-mapping.sh).
-            let all_forms = |filters| rules.with_mapped(filters).chain(in_domains(filters, domains));
-            let publish_denied: Vec<_> = all_forms(&publish.deny).chain(denied.clone()).collect();
+            let all_forms = |filters: &[String]| [filters.to_vec(), in_domains(filters, domains)].concat();
+            let publish_denied = [all_forms(&publish.deny), denied.clone()].concat();
 
             // The MQTT filter `a/#` also matches the topic `a`, and the server denies it unless both are allowed.
             let mut parents = Vec::new();
@@ -72,7 +46,7 @@ pub(super) fn render_permissions(
             }
 
             (
-                allow_except(all_forms(&publish.allow), &publish_denied),
+                allow_except(all_forms(&publish.allow).into_iter(), &publish_denied),
                 allow_except(subscribe.allow.into_iter().chain(parents), &[subscribe.deny, denied].concat()),
             )
         }
@@ -130,15 +104,5 @@ mod tests {
             "$JS.d.API.INFO $JS.d.API.STREAM.> $JS.d.API.CONSUMER.> $JS.d.API.DIRECT.>"
         );
         assert_eq!(translate("orders.>"), "");
-    }
-
-    #[test]
-    fn publish_permission_follows_exactly_its_own_subjects_through_the_mapping() {
-        let rules = IngressSubjectRules { mapping: Some(("river.>", "held.river.>")), denied: &[] };
-        assert_eq!(rules.mapped_filter("river.chat.*").unwrap(), "held.river.chat.*");
-        assert_eq!(rules.mapped_filter("*.chat.>").unwrap(), "held.river.chat.>");
-        for unaffected in ["river", "rivers.chat", "*", ">"] {
-            assert_eq!(rules.mapped_filter(unaffected), None, "{unaffected}");
-        }
     }
 }

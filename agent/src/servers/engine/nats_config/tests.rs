@@ -149,7 +149,7 @@ fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_resp
     let user =
         external_user("clock", "{ publish: [ticks], subscribe: [time], respond: [_INBOX, _INBOX_shop] }");
     assert_eq!(
-        render_permissions(&user, IngressSubjectRules::default(), &[], false),
+        render_permissions(&user, &[], &[], false),
         r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>", "_R_.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
     );
 }
@@ -157,7 +157,7 @@ fn responding_nats_user_gets_publish_permission_on_inboxes_instead_of_allow_resp
 #[test]
 fn nats_user_with_empty_permission_lists_may_only_subscribe_to_its_own_inbox() {
     assert_eq!(
-        render_permissions(&external_user("idle", "{}"), IngressSubjectRules::default(), &[], false),
+        render_permissions(&external_user("idle", "{}"), &[], &[], false),
         r#", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["_INBOX_idle.>"]}}"#
     );
 }
@@ -172,8 +172,7 @@ fn nats_config_for_external_clients_lists_each_user_that_has_an_enabled_protocol
     let certificate = Path::new("/run/routes.pem");
     let clients = ExternalClientSettings { users: users.to_vec(), ..ExternalClientSettings::default() };
     let limits = IngressClientLimits { max_connections: 100, max_pending_bytes: 2 << 20 };
-    let rules = IngressSubjectRules::default();
-    let role = NatsServerRole::Ingress { clients: &clients, certificate, limits, rules, monitor: None };
+    let role = NatsServerRole::Ingress { clients: &clients, certificate, limits, denied: &[], monitor: None };
     insta::assert_snapshot!(render(Path::new("/x"), role, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"

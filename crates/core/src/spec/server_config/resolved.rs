@@ -219,7 +219,8 @@ impl ResolvedServerOptions {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartOnlyOptions {
     digests: BTreeMap<String, String>,
-    /// A reload adds and changes mappings, but reports success without removing one (measured on 2.12.8).
+    /// A reload adds and changes mappings, but reports success without removing one
+    /// (`findings/nats-server-keeps-mappings-at-a-reload.sh`).
     mapped_subjects: BTreeSet<String>,
 }
 

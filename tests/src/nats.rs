@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
+
 use crate::executables;
 
 /// The version of the newest nats-server in the tests, [`server`]. To try a later release, put it into `.tools/`, and
@@ -72,4 +74,14 @@ fn pinned_binary(version: &str, installed_by: &str) -> PathBuf {
     let path = workspace.join(format!(".tools/nats-server-{version}"));
     assert!(path.is_file(), "{} is missing; `{installed_by}` installs it", path.display());
     path
+}
+
+/// Returns the `notes` of `doctor` without its advice to upgrade nats-server, which the tests' versions may get.
+///
+/// # Panics
+/// Panics unless `notes` is a list.
+#[must_use]
+pub fn without_upgrade_advice(mut notes: Value) -> Value {
+    notes.as_array_mut().unwrap().retain(|note| !note.to_string().contains("--engine-version"));
+    notes
 }

@@ -55,9 +55,9 @@ impl PinnedNatsServerVersion {
 
     fn version(self) -> NatsVersion {
         match self {
-            Self::Newest => nats_release::DEFAULT_VERSION,
+            // Neither Debian nor PyPI has a later patch release of these.
+            Self::Newest => NatsVersion::new(2, 15, 1),
             Self::Previous => NatsVersion::new(2, 14, 6),
-            // Neither Debian nor PyPI has a later patch release.
             Self::OldestSupported => NatsVersion::new(2, 12, 8),
             Self::NimsforestEmbedded => NatsVersion::new(2, 12, 3),
         }

@@ -21,14 +21,14 @@ use std::time::Duration;
 
 use flate2::read::GzDecoder;
 use forest_basics::binary::Sha256;
-use forest_basics::version::NatsVersion;
+use forest_basics::version::{NatsVersion, RECOMMENDED_VERSION};
 use url::Url;
 
 use crate::binaries::download::{self, DownloadError, DownloadSecurityLevel, MAX_DOWNLOAD_BYTES};
 use crate::host::atomic_file;
 
-/// The nats-server version that morpheus downloads as the engine, and the default of the tests.
-pub const DEFAULT_VERSION: NatsVersion = NatsVersion::new(2, 15, 1);
+/// The nats-server version that morpheus downloads as the engine.
+pub const DEFAULT_VERSION: NatsVersion = RECOMMENDED_VERSION;
 /// The nats-server version that morpheus downloads to run next to NimsForest. The agent requires the minor version that
 /// NimsForest embeds (docs/guides/nimsforest.md).
 pub const NIMSFOREST_VERSION: NatsVersion = NatsVersion::new(2, 12, 15);
@@ -37,11 +37,16 @@ pub const BASE_URL_VARIABLE: &str = "MORPHEUS_NATS_RELEASE_URL";
 
 const OFFICIAL_BASE_URL: &str = "https://github.com/nats-io/nats-server/releases/download";
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
-/// The checksums of the default versions and of the oldest tested one, in the format of [`CHECKSUMS_FILE`]. They are the
-/// ones that the NATS project pins for its container images, in <https://github.com/nats-io/nats-docker>.
+/// The checksums of the versions that morpheus chooses or advises, and of the tests' newest and oldest, in the format of
+/// [`CHECKSUMS_FILE`]. They are the ones that the NATS project pins for its container images, in
+/// <https://github.com/nats-io/nats-docker>.
 const PINNED_CHECKSUMS: &str = "\
+f18e89a0646174fef4eae3ba9f6e8bec96f277657f089f1c2e6b51d3f37b9d85  nats-server-v2.15.4-linux-amd64.tar.gz
+8ce448e40add804c5ed7be3fffe6d0e821d62afe4206c3241dad5c1266434d93  nats-server-v2.15.4-linux-arm64.tar.gz
 bf5edc7b1ce98e885c368cb43a886eb148dc5d0551d99f3cf6141fb5e1954c70  nats-server-v2.15.1-linux-amd64.tar.gz
 e2fbab4cad7d3c76e3052eb959570393c9d73ba756b70bf8e9eea61e9ae6d49c  nats-server-v2.15.1-linux-arm64.tar.gz
+8f3a687c2bce0c5fb24755ed8ba2538dce7ac55b8d2076749da2660599abe883  nats-server-v2.14.11-linux-amd64.tar.gz
+c85b76fab00e8b11471bfed1ad4456ad049977154078ffa7fb6d2c3fb9fe9087  nats-server-v2.14.11-linux-arm64.tar.gz
 58ab8131f819263897e2fc38e503e1b755b63bcafeecc7d12582487df48ca15e  nats-server-v2.12.15-linux-amd64.tar.gz
 b724db99fefbf8f5c808baa82819ee50350aee9734017e4a478f7e545cef3ab6  nats-server-v2.12.15-linux-arm64.tar.gz
 6abc397684567e133649688a13564ad6de786d64e88253fbb4f6a3aa8c2fca63  nats-server-v2.12.8-linux-amd64.tar.gz
@@ -202,6 +207,8 @@ fn extract(archive: &[u8], path: &str) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use forest_basics::version::UPGRADE_STEPS;
+
     use super::*;
 
     #[test]
@@ -247,7 +254,7 @@ mod tests {
 
     #[tokio::test]
     async fn checksums_of_the_default_versions_are_known_without_a_server() {
-        for version in [DEFAULT_VERSION, NIMSFOREST_VERSION] {
+        for version in UPGRADE_STEPS.into_iter().chain([NIMSFOREST_VERSION]) {
             for architecture in ["x86_64", "aarch64"] {
                 let release =
                     NatsServerReleaseArchive::new(Some("http://127.0.0.1:1"), version, architecture);

@@ -311,7 +311,7 @@ mod tests {
             baseline("2.12.8").check_target_version("2.15.1".parse().unwrap(), true, None).unwrap_err();
 
         assert_eq!(error.reason, Reason::EngineUnsupported);
-        assert!(error.next_step().unwrap().contains("--engine-version 2.14.6"), "{error}");
+        assert!(error.next_step().unwrap().contains("--engine-version 2.14.11"), "{error}");
     }
 
     #[test]

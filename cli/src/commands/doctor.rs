@@ -2,6 +2,7 @@
 //! support bundle with the state and logs of all nodes.
 
 mod key_copy;
+mod server_version;
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -103,9 +104,19 @@ impl DoctorArgs {
         let rotation = Vec::from_iter(examination.document().and_then(rotation_note));
         let key =
             Vec::from_iter(examination.document().and_then(|document| key_copy::reminder(document, cx)));
-        let notes =
-            [examination.notes(), urls.notes, firewall, dns, logins, rotation, collect_notes(probes), key]
-                .concat();
+        let server = Vec::from_iter(server_version::advice(&state));
+        let notes = [
+            examination.notes(),
+            urls.notes,
+            firewall,
+            dns,
+            logins,
+            rotation,
+            collect_notes(probes),
+            server,
+            key,
+        ]
+        .concat();
 
         let mut text = render(&state, &diagnosis, &notes, cx.ui.is_verbose());
         if let Some(path) = &self.bundle {

@@ -17,7 +17,7 @@ use crate::ui::CommandResult;
 /// Arguments of `morpheus upgrade`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  morpheus upgrade grove --bundled-agent --engine-version 2.15.1
+  morpheus upgrade grove --bundled-agent --engine-version 2.15.4
   morpheus upgrade grove --engine-binary ./nats-server
   morpheus upgrade grove --forest-binary https://example.org/latest/forest-linux-amd64
   morpheus upgrade grove --agent-binary ./forest-agent")]

@@ -72,8 +72,10 @@ const API_LEVELS: [(NatsVersion, u32); 4] = [
     (NatsVersion::new(2, 12, 0), 2),
 ];
 
-/// A tested release of each minor version after the oldest supported one. There is no 2.13.
-const UPGRADE_STEPS: [NatsVersion; 2] = [NatsVersion::new(2, 14, 6), NatsVersion::new(2, 15, 1)];
+/// The recommended release of each minor version after the oldest supported one. There is no 2.13.
+pub const UPGRADE_STEPS: [NatsVersion; 2] = [NatsVersion::new(2, 14, 11), RECOMMENDED_VERSION];
+/// The newest of those releases.
+pub const RECOMMENDED_VERSION: NatsVersion = NatsVersion::new(2, 15, 4);
 
 impl NatsVersion {
     /// Creates a version.
@@ -206,8 +208,8 @@ mod tests {
         for (current, target, step) in [
             ("2.12.3", "2.12.8", None),
             ("2.12.8", "2.14.0", None),
-            ("2.12.8", "2.15.1", Some("2.14.6")),
-            ("2.14.0", "2.16.2", Some("2.15.1")),
+            ("2.12.8", "2.15.1", Some("2.14.11")),
+            ("2.14.0", "2.16.2", Some("2.15.4")),
             ("2.15.1", "2.17.0", Some("2.16.0")),
             ("2.15.1", "2.12.8", None),
         ] {

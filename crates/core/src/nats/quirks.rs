@@ -3,7 +3,7 @@
 //! Code that depends on a version asks one of these questions, and compares no version itself. The workaround stays beside
 //! its subject. A question takes the JetStream API level if its caller has only `/jsz`, which reports no version.
 
-use forest_basics::version::{MIN_SUPPORTED_VERSION, NatsVersion};
+use forest_basics::version::{MIN_SUPPORTED_VERSION, NatsVersion, UPGRADE_STEPS};
 
 const VERSION_2_15: NatsVersion = NatsVersion::new(2, 15, 0);
 
@@ -30,6 +30,14 @@ pub fn needs_client_gate(version: NatsVersion) -> bool {
 #[must_use]
 pub fn has_known_data_losses(version: NatsVersion) -> bool {
     version < VERSION_2_15
+}
+
+/// Returns the release to install next if a server of this version lacks fixes for lost messages or consumers, which
+/// docs/reference/limits.md lists. The way from 2.14 leads through its last patches, because a server before 2.14.7 mishandles
+/// the replica changes of 2.15.
+#[must_use]
+pub fn next_upgrade_against_data_loss(version: NatsVersion) -> Option<NatsVersion> {
+    UPGRADE_STEPS.into_iter().find(|step| *step > version)
 }
 
 /// Returns whether a server of this version treats a restored stream as a new one, so that a stream that sources from

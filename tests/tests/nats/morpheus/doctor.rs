@@ -135,7 +135,10 @@ fn doctor_names_each_client_url_at_which_no_handshake_completes() {
     };
     apply("");
     wait_for_findings(&cli, 0);
-    assert_eq!(cli.run_ok(&["doctor", "grove"])["notes"], Value::Array(Vec::new()));
+    assert_eq!(
+        forest_tests::nats::without_upgrade_advice(cli.run_ok(&["doctor", "grove"])["notes"].take()),
+        Value::Array(Vec::new())
+    );
 
     // A server at its connection limit still accepts TCP connections, and still serves its agent.
     let address = cli.addresses("grove", 4222)[0];

@@ -204,7 +204,10 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     assert!(doctor["findings"].to_string().contains("rotation_unfinished"), "{doctor:#}");
     assert!(doctor["notes"].to_string().contains("removed operator"), "{doctor:#}");
     assert_eq!(cli.run_as(&third, &["auth", "rotate", "grove", "--switch-ca"])["error"], Value::Null);
-    assert_eq!(cli.run_as(&third, &["doctor", "grove"])["notes"], json!([]));
+    assert_eq!(
+        forest_tests::nats::without_upgrade_advice(cli.run_as(&third, &["doctor", "grove"])["notes"].take()),
+        json!([])
+    );
     assert_eq!(cli.run_as(&third, &["shrink", "grove", "grove-node-2"])["error"], Value::Null);
     assert!(!after.root.has_key() && document().root.has_key());
     cli.assert_engines_not_restarted(&engines);

@@ -120,7 +120,7 @@ fn doctor_fails_for_a_blocked_client_url_and_only_notes_a_hidden_one(machines: &
         // An earlier case has removed an operator, for which doctor advises a new root CA.
         notes.as_array_mut().unwrap().retain(|note| !note.to_string().contains("--ca"));
         notes.as_array_mut().unwrap().retain(|note| !note.to_string().contains("clients.local_users"));
-        notes
+        forest_tests::nats::without_upgrade_advice(notes)
     };
     let is_only_note = |notes: &Value, cause: &str| {
         notes[1].is_null()

@@ -126,8 +126,8 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     create_orders_stream(&client);
 
     let (_, skipping) = cli.run(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap()]);
-    let advice = format!("`morpheus upgrade grove --engine-version {}`", nats::PREVIOUS_VERSION);
-    assert!(error_text(&skipping["error"]).contains(&advice), "{skipping:#}");
+    let advice = "`morpheus upgrade grove --engine-version 2.14.11`";
+    assert!(error_text(&skipping["error"]).contains(advice), "{skipping:#}");
     upgrade_reports_a_server_that_crashes_once(&cli, &nats::previous());
 
     let result =

@@ -27,6 +27,7 @@ pub(crate) mod logins;
 pub(crate) mod majority;
 pub(crate) mod members;
 mod missing_model;
+mod old_leaf_nodes;
 mod open_webhooks;
 mod operation;
 mod overview;
@@ -136,6 +137,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.encrypt_routes()?;
     planner.check_webhooks()?;
     planner.warn_of_missing_model();
+    planner.warn_of_old_leaf_nodes();
     planner.note_cost_of_a_death();
     planner.note_silent_nodes();
     planner.note_leader_changes();

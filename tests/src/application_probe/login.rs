@@ -48,14 +48,19 @@ impl ExternalLogin {
         Ok(self.connect_options()?.connect(self.servers.split(',').collect::<Vec<_>>()).await?)
     }
 
-    /// Starts a leaf node that accepts clients on the loopback `port`, and returns it with its address.
+    /// Starts a leaf node that accepts clients on the loopback `port`, and returns it with its address. It is of the oldest
+    /// supported version, which asks the most of the forest's greeting.
     ///
     /// # Errors
     /// Fails if the forest accepts no leaf nodes.
     pub fn start_leaf_node(&self, port: u16) -> anyhow::Result<(RunningCommand, SocketAddr)> {
         let config = self.leaf_config_file.as_ref().context("leaf nodes are not enabled")?;
-        let leaf =
-            RunningCommand::new(Command::new(nats::server()).args(["-c", config, "-p", &port.to_string()]));
+        let leaf = RunningCommand::new(Command::new(nats::oldest_supported()).args([
+            "-c",
+            config,
+            "-p",
+            &port.to_string(),
+        ]));
         Ok((leaf, (Ipv4Addr::LOCALHOST, port).into()))
     }
 

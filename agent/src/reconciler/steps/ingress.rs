@@ -14,9 +14,10 @@ use forest_basics::http::pinned_tls_config;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::IngressServerReport;
+use forest_core::nats::quirks::must_advertise_to_old_leaf_nodes;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
-use forest_core::spec::server_config::{ConfiguredServer, ServerConfigState};
+use forest_core::spec::server_config::{ConfiguredServer, NO_LEAF_ADVERTISE, ServerConfigState};
 use forest_core::streams::format_count;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
@@ -47,7 +48,7 @@ use crate::servers::engine::diagnose::quote_log_line;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::route_pooling::RoutePooling;
-use crate::servers::engine::server_options::LoadedServerOptionsFile;
+use crate::servers::engine::server_options::{LoadedServerOptionsFile, NodeServerOptions};
 use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::servers::engine::{EngineProperties, config_files};
 use crate::servers::ingress::drain::drain_clients;
@@ -182,10 +183,25 @@ impl IngressServerReconcileStep {
             pooling: mesh.pooling_of(assigned_pooling, &config_path),
             clients: &clients,
         };
-        Ok(DesiredIngressServer::Run(
-            Box::new(inputs.launch_spec(&observed.share.server_options(&self.settings)?)),
-            Box::new(clients),
-        ))
+        let spec = inputs.launch_spec(&self.server_options(&observed.share, &clients)?);
+        Ok(DesiredIngressServer::Run(Box::new(spec), Box::new(clients)))
+    }
+
+    /// Returns the operator's options, and the one that this version of the server needs for old leaf nodes. As one of those
+    /// options, it makes the server restart, because a reload refuses it.
+    fn server_options(
+        &self,
+        share: &ObservedShare,
+        clients: &ExternalClientSettings,
+    ) -> Result<NodeServerOptions, Fault> {
+        let mut node = share.server_options(&self.settings)?;
+        if clients.accepts(ClientProtocol::LeafNodes) && node.options.get(NO_LEAF_ADVERTISE).is_none() {
+            let version = self.versions.version_of(&self.binary.path, &NatsServerEngine)?;
+            if version.is_some_and(must_advertise_to_old_leaf_nodes) {
+                node.options.set(NO_LEAF_ADVERTISE, false);
+            }
+        }
+        Ok(node)
     }
 
     /// Compares the ingress server's actual state with its desired state. Blocks, but writes nothing.

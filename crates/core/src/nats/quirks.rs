@@ -40,6 +40,13 @@ pub fn next_upgrade_against_data_loss(version: NatsVersion) -> Option<NatsVersio
     UPGRADE_STEPS.into_iter().find(|step| *step > version)
 }
 
+/// Returns whether a server of this version omits `leafnode_urls` from its greeting if it has `no_advertise`. A leaf node before
+/// 2.15 then hangs up with "wrong port" (fixed by commit 325099d41 of nats-server).
+#[must_use]
+pub fn must_advertise_to_old_leaf_nodes(version: NatsVersion) -> bool {
+    (VERSION_2_15..NatsVersion::new(2, 15, 4)).contains(&version)
+}
+
 /// Returns whether a server of this version treats a restored stream as a new one, so that a stream that sources from
 /// it reads all of it again.
 #[must_use]

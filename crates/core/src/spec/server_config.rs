@@ -23,7 +23,9 @@ use serde_json::{Map, Value};
 use crate::nats::jetstream_config::JetStreamSection;
 use crate::spec::{ForestSpec, ServerOptions};
 
-pub use resolved::{DEFAULT_MAX_PENDING, InvalidServerOptions, ResolvedServerOptions, StartOnlyOptions};
+pub use resolved::{
+    DEFAULT_MAX_PENDING, InvalidServerOptions, NO_LEAF_ADVERTISE, ResolvedServerOptions, StartOnlyOptions,
+};
 pub use scope::ConfiguredServer;
 pub use syntax::{describe_rejection, mask_secrets, quote, render_entry};
 

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
+use forest_core::spec::server_config::NO_LEAF_ADVERTISE;
 use forest_jetstream::mqtt;
 use serde_json::Value;
 
@@ -37,6 +38,7 @@ pub(super) fn render_listeners(
                 ClientProtocol::Mqtt => {
                     block.value("stream_replicas", &mqtt::stream_replicas(cluster.routes.len()).to_string());
                 }
+                ClientProtocol::LeafNodes if block.operator_options.get(NO_LEAF_ADVERTISE).is_some() => {}
                 // Behind NAT, the addresses that the server knows are not those that a leaf node can reach.
                 ClientProtocol::LeafNodes => block.value("no_advertise", "true"),
             }

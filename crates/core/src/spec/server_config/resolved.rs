@@ -27,6 +27,8 @@ const TEXT_KEYS: &[&str] = &[
 const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
 /// nats-server's default `max_pending`, in bytes.
 pub const DEFAULT_MAX_PENDING: u64 = 64 << 20;
+/// The option that keeps a server from telling leaf nodes the addresses of its cluster.
+pub const NO_LEAF_ADVERTISE: &str = "leafnodes.no_advertise";
 /// Number of messages of the largest size that may wait for an external client, unless `max_pending` is set.
 const MIN_PENDING_MESSAGES: u64 = 2;
 /// The lowest values of the limits that also apply to the agent's own connections. A reload accepts lower ones, and the

@@ -16,7 +16,8 @@ impl Planner<'_> {
 
         self.plan.summary.warnings.push(
             "ANTHROPIC_API_KEY is set without ANTHROPIC_MODEL, so NimsForest asks for a retired model and its nims get no \
-             answer; pass ANTHROPIC_MODEL as well, with a current model such as claude-haiku-4-5-20251001"
+             answer; pass ANTHROPIC_MODEL as well, with a current model that does not think by default, such as \
+             claude-haiku-4-5-20251001"
                 .to_owned(),
         );
     }

@@ -5,32 +5,37 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::idle_client::IdleClient;
 use super::project::{CreatedResourceFilter, HetznerProject};
-use super::session::LiveCheckSession;
+use super::session::{LiveCheckSession, PASSWORD_VARIABLE};
 
+const USER: &str = "balanced";
 const CLIENT_PORT: u16 = 4224;
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Plants one node, and checks that the zone leads to the load balancer, and that a NATS server greets a client behind it.
+/// Plants one node, and checks that the zone leads to the load balancer, and that a client behind it keeps its connection
+/// for `idle_time`.
 pub(super) async fn plant_and_verify(
     session: &mut LiveCheckSession,
     project: &HetznerProject,
     created: &CreatedResourceFilter,
     zone: u64,
+    idle_time: Duration,
 ) -> anyhow::Result<()> {
     let forest = session.forest.clone();
     let agent = session.agent.clone();
+    let hostname = format!("nats.morpheus-{forest}.com");
     let spec = json!({
         "name": forest,
         "hetzner": {"ipv4": true, "load_balancer": true},
         "engine": {"binary": session.engine},
-        "clients": {"hostnames": [format!("nats.morpheus-{forest}.com")]},
-        "users": {"balanced": {}},
+        "clients": {"hostnames": [hostname]},
+        "users": {USER: {"password": format!("${{{PASSWORD_VARIABLE}}}")}},
     });
     session.write_file("balancer.yaml", &spec.to_string())?;
     session.run(&["apply", "-f", "balancer.yaml", "--agent-binary", &agent, "--yes"]).await?;
@@ -52,11 +57,24 @@ pub(super) async fn plant_and_verify(
         "the DNS zone has {published:?}, but the load balancer has {addresses:?}"
     );
 
-    // This machine may have only one of the address families.
+    session.run(&["user", "show", &forest, USER, "--json"]).await?;
+    let login: Value = session.last_output()?.parse()?;
+    let client = IdleClient {
+        address: (find_reachable(addresses).await?, CLIENT_PORT).into(),
+        hostname,
+        ca_file: login["ca_file"].as_str().context("`user show` names no CA")?.into(),
+        user: USER,
+        password: session.client_password.clone(),
+    };
+    client.hold(idle_time).await.context("an idle client has lost its connection through the load balancer")
+}
+
+/// Returns the first of `addresses` at which a NATS server greets. This machine may have only one of the address families.
+async fn find_reachable(addresses: BTreeSet<IpAddr>) -> anyhow::Result<IpAddr> {
     for ip in addresses {
         if matches!(timeout(NETWORK_TIMEOUT, read_greeting(ip)).await, Ok(Ok(greeting)) if greeting == *b"INFO")
         {
-            return Ok(());
+            return Ok(ip);
         }
     }
     anyhow::bail!("no NATS server answers behind the load balancer")

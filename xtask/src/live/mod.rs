@@ -5,6 +5,7 @@
 
 mod certificate;
 mod cost;
+mod idle_client;
 mod load_balancer;
 mod project;
 mod scenario;
@@ -55,6 +56,9 @@ pub(crate) struct LiveCheckArgs {
     /// Do not rotate the accounts of the share, for servers that do not mount it with CIFS.
     #[arg(long)]
     skip_share_rotation: bool,
+    /// The seconds for which a client behind the load balancer stays idle.
+    #[arg(long, value_name = "SECONDS", default_value_t = 330)]
+    idle_seconds: u64,
     #[command(flatten)]
     acme: AcmeArgs,
 }
@@ -126,7 +130,7 @@ async fn run_and_clean_up(
         .until_true(|| std::future::ready(interrupt::received()));
     // Dropping the scenario kills its running command, so that nothing is created behind the cleanup.
     let outcome = tokio::select! {
-        outcome = scenario::run(session, project, ca, &mut created, args.skip_share_rotation) => outcome,
+        outcome = scenario::run(session, project, ca, &mut created, args) => outcome,
         is_interrupted = interrupted => Err(match is_interrupted {
             true => anyhow!("the check was interrupted"),
             false => anyhow!("the check exceeded its time limit"),

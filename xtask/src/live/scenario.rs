@@ -11,7 +11,7 @@ use async_nats::{ConnectOptions, jetstream};
 use super::certificate::LiveCheckCa;
 use super::project::{CreatedResourceFilter, HetznerProject, describe};
 use super::session::LiveCheckSession;
-use super::{load_balancer, ssh_keys};
+use super::{LiveCheckArgs, load_balancer, ssh_keys};
 use crate::retry::retry;
 use crate::sample_stream::{count_messages, create_stream, publish};
 
@@ -26,7 +26,7 @@ pub(super) async fn run(
     project: &HetznerProject,
     ca: &LiveCheckCa,
     created: &mut CreatedResourceFilter,
-    skip_share_rotation: bool,
+    args: &LiveCheckArgs,
 ) -> anyhow::Result<()> {
     session.run(&["config", "init", "cloud", "--yes"]).await?;
     let resources = project.created_resources(created).await?;
@@ -56,7 +56,7 @@ pub(super) async fn run(
         vec!["node", "replace", &forest, &first_node],
         vec!["auth", "rotate", &forest, "--ca"],
     ];
-    if !skip_share_rotation {
+    if !args.skip_share_rotation {
         changes.push(vec!["auth", "rotate", &forest, "--share"]);
     }
     let mut published = 0;
@@ -86,7 +86,8 @@ pub(super) async fn run(
 
     tear_down(session, project, created, zone).await?;
 
-    load_balancer::plant_and_verify(session, project, created, zone).await?;
+    let idle_time = Duration::from_secs(args.idle_seconds);
+    load_balancer::plant_and_verify(session, project, created, zone, idle_time).await?;
     tear_down(session, project, created, zone).await
 }
 

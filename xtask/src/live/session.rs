@@ -26,6 +26,8 @@ const INHERITED_VARIABLES: [&str; 6] =
 const IPV6_ROUTE_CHECK_ADDRESS: &str = "[2a01:4f8::1]:443";
 /// Number of trailing lines of a command's output that the report keeps.
 const MAX_OUTPUT_LINES: usize = 500;
+/// The variable in which morpheus gets [`LiveCheckSession::client_password`].
+pub(super) const PASSWORD_VARIABLE: &str = "LIVE_CLIENT_PASSWORD";
 const CONFIG_FILE: &str = "config.yaml";
 const OUTPUT_FILE: &str = "output.log";
 
@@ -41,6 +43,8 @@ pub(super) struct LiveCheckSession {
     pub(super) engine: String,
     /// The absolute path of NimsForest, if the forest runs it.
     pub(super) nimsforest: Option<String>,
+    /// A password for a user of the forest.
+    pub(super) client_password: Secret,
     morpheus: PathBuf,
     token: Secret,
     home: TempDir,
@@ -121,6 +125,7 @@ impl LiveCheckSession {
             engine: existing(engine)?.display().to_string(),
             nimsforest: nimsforest.map(existing).transpose()?.map(|path| path.display().to_string()),
             morpheus: existing(&xtask.with_file_name("morpheus"))?,
+            client_password: Secret::generate(),
             token,
             home,
             current_command: None,
@@ -170,6 +175,7 @@ impl LiveCheckSession {
         command.envs(std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_inherited)));
         command.env("HOME", home).env("MORPHEUS_CONFIG", home.join(CONFIG_FILE));
         command.env("HCLOUD_TOKEN", self.token.expose());
+        command.env(PASSWORD_VARIABLE, self.client_password.expose());
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let child = command.spawn().with_context(|| format!("cannot run {}", self.morpheus.display()))?;
         self.current_command = Some((command_line, Instant::now()));
@@ -247,6 +253,7 @@ mod tests {
             agent: String::new(),
             engine: String::new(),
             nimsforest: None,
+            client_password: Secret::generate(),
             morpheus: "/bin/sh".into(),
             token: "api-token".into(),
             home,

@@ -73,7 +73,7 @@ impl LiveCheckFixture {
 
     fn command(&self, args: &[&str]) -> Command {
         // Simulated machines bind-mount the share, so they cannot switch to another account.
-        let options = ["live", "--report", "report.md", "--skip-share-rotation"];
+        let options = ["live", "--report", "report.md", "--skip-share-rotation", "--idle-seconds", "1"];
         let mut command =
             self.cli.command_with_binary(&built_binary("xtask"), &[&options[..], args].concat());
         command.arg("--agent-binary").arg(stripped_agent_binary());

@@ -34,8 +34,8 @@ const FAILED_TASK_PREFIX: &str = "[Decomposer] Error processing compost";
 const UNACKNOWLEDGED_WRITE_ERRORS: [&str; 2] = ["nats: timeout", "nats: no response from stream"];
 /// The remedy for a request that Anthropic's API answers with status 404.
 const UNKNOWN_MODEL_REMEDY: &str = "Anthropic has retired the model, or its name is wrong; export ANTHROPIC_MODEL with a current \
-     one, such as claude-haiku-4-5-20251001, and run `morpheus env FOREST ANTHROPIC_MODEL` and \
-     `morpheus node restart FOREST`";
+     one that does not think by default, because NimsForest reads only the first block of an answer, and run \
+     `morpheus env FOREST ANTHROPIC_MODEL` and `morpheus node restart FOREST`";
 
 /// Returns `line` without the timestamp of Go's `log` package, or `None` if it has none.
 fn strip_timestamp(line: &str) -> Option<&str> {

@@ -115,18 +115,17 @@ journeys! {
         previous_release::restart_every_node(3),
         previous_release::old_backup_restores(3),
         previous_release::old_credentials_work(3),
-        previous_release::local_client_that_is_not_root_keeps_working(3),
+        previous_release::local_client_that_is_not_root_stays_refused(3),
     }
 
     Slow upgrade_of_nimsforest on previous_release_with_nimsforest {
         previous_release::apply_a_spec(3),
         previous_release::take_a_backup(3),
         previous_release::upgrade_under_traffic(3),
-        previous_release::previous_agent_is_refused(3),
         previous_release::old_specs_plan_only_what_the_changelog_announces(3),
         previous_release::restart_every_node(3),
         previous_release::old_backup_restores(3),
-        previous_release::waiting_events_of_the_old_backup_finish(3),
+        previous_release::parked_events_of_the_old_backup_finish(3),
         previous_release::old_credentials_work(3),
     }
 

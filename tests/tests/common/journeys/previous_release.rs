@@ -6,18 +6,19 @@
 use std::fs;
 
 use forest_basics::binary::Sha256;
+use forest_core::nats::quirks::must_advertise_to_old_leaf_nodes;
 use forest_tests::application_probe::{ExternalLogin, REPLICATED_STREAM};
 use forest_tests::client::{BlockingJetStreamTestClient, publish_with_retry};
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::executables::built_binary;
+use forest_tests::nats;
 use forest_tests::nimsforest::{
     PAYMENT_SUBJECT, WebhookLoadSender, WebhookTransport, payment_message, payments_in_soil, shop,
 };
-use forest_tests::previous_release::programs_dir;
 use forest_tests::wait::wait_for_value;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::agreement::Journey;
+use super::agreement::{Journey, doctor_findings};
 use super::deploy::{engine_pids, wait_until_in_soil};
 use super::external::{pay_during, read_log};
 use super::forest::{JourneyForest, OPERATOR_HOST};
@@ -38,8 +39,11 @@ kv: { settings: { history: 5 } }";
 const NIMSFOREST_KEYS: &str =
     "users: { probe: { unrestricted: true } }\nports: { webhooks: { port: 8081, from: [any] } }";
 const WEBHOOKS_PER_SECOND: u32 = 10;
-/// The payments that NimsForest has not taken at the time of the backup.
-const WAITING_PAYMENTS: [u64; 3] = [1, 2, 3];
+/// The payments that are parked at the time of the backup, and of the upgrade.
+const BACKED_UP_PAYMENTS: [u64; 3] = [1, 2, 3];
+const UPGRADED_PAYMENTS: [u64; 3] = [4, 5, 6];
+/// Precedes the subject of an event that the previous release has parked.
+const PARKED_PREFIX: &str = "_FOREST_AGENT.parked.exits.";
 
 /// Declares streams and a user, and gives NimsForest an application that takes webhooks.
 pub(super) fn apply_a_spec(journey: &mut Journey) {
@@ -59,42 +63,48 @@ pub(super) fn apply_a_spec(journey: &mut Journey) {
 
 pub(super) fn take_a_backup(journey: &mut Journey) {
     let forest = &journey.forest;
-    let back_up = || forest.create_backup(&format!("--to {BACKUP_DIR}"));
     if forest.runs_nimsforest {
-        with_waiting_payments(forest, back_up);
-    } else {
-        back_up();
+        park(forest, &BACKED_UP_PAYMENTS);
+    }
+
+    forest.create_backup(&format!("--to {BACKUP_DIR}"));
+
+    if forest.runs_nimsforest {
+        assert_eq!(forest.run_ok("parked discard grove")["count"], BACKED_UP_PAYMENTS.len());
+        wait_until_nothing_is_parked(forest);
     }
     journey.probe_at_backup = Some(journey.probe.clone());
 }
 
-/// Runs `work` while the [`WAITING_PAYMENTS`] are in RIVER.
-fn with_waiting_payments(forest: &JourneyForest, work: impl FnOnce() -> Value) {
+/// Stores `payments` in RIVER, where no tree takes them.
+fn park(forest: &JourneyForest, payments: &[u64]) {
     let client = forest.connect();
-    let pause_observers = |request: Value| {
-        for name in client.request("CONSUMER.NAMES.RIVER", &json!({}))["consumers"].as_array().unwrap() {
-            client.request(&format!("CONSUMER.PAUSE.RIVER.{}", name.as_str().unwrap()), &request);
-        }
-    };
-    let pay = |number| {
-        client.run(async |js| publish_with_retry(&js, PAYMENT_SUBJECT, &payment_message(number)).await);
-    };
+    let subject = format!("{PARKED_PREFIX}{PAYMENT_SUBJECT}");
+    for number in payments {
+        client.run(async |js| publish_with_retry(&js, &subject, &payment_message(*number)).await);
+    }
+}
 
-    pause_observers(json!({"pause_until": "2100-01-01T00:00:00Z"}));
-    WAITING_PAYMENTS.into_iter().for_each(pay);
-    let count = || forest.stream_info("RIVER")["state"]["messages"].take();
-    wait_for_value("the payments wait", count, |count| *count == WAITING_PAYMENTS.len());
+/// Asserts that exactly `payments` are parked, and that NimsForest finishes them after a replay.
+fn replay(forest: &JourneyForest, payments: &[u64]) {
+    assert!(!payments_in_soil(&forest.connect()).unwrap().contains(&payments[0]));
 
-    work();
+    assert_eq!(forest.run_ok("parked replay grove")["count"], payments.len());
 
-    // A resumed consumer delivers nothing until another message arrives.
-    pause_observers(json!({}));
-    pay(0);
-    wait_until_in_soil(forest, &WAITING_PAYMENTS);
+    wait_until_in_soil(forest, payments);
+    wait_until_nothing_is_parked(forest);
+}
+
+fn wait_until_nothing_is_parked(forest: &JourneyForest) {
+    let is_parked = |finding: &Value| finding["reason"] == "nimsforest_events_parked";
+    wait_for_value("no event is parked", || doctor_findings(forest), |all| !all.iter().any(is_parked));
 }
 
 /// Follows the upgrade guide. The check after this step finds out whether the probe's traffic has survived.
 pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
+    if journey.forest.runs_nimsforest {
+        park(&journey.forest, &UPGRADED_PAYMENTS);
+    }
     journey.forest.previous_programs = None;
     let forest = &journey.forest;
     let engines_before = engine_pids(forest);
@@ -103,21 +113,25 @@ pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
     journey.probe.with_traffic(&forest.connect(), || {
         with_payments(forest, || {
             assert_eq!(forest.run_ok("upgrade grove --bundled-agent --timeout 5m")["result"], "applied");
-            if forest.runs_nimsforest {
-                wait_for_conversion(forest);
-            }
         });
     });
 
     if forest.runs_nimsforest {
         assert_routes_are_encrypted(forest);
+        replay(forest, &UPGRADED_PAYMENTS);
     }
 
     let digest = Sha256::digest(fs::read(built_binary("forest-agent")).unwrap()).to_string();
     for node in forest.nodes() {
         assert_eq!(forest.health(&node)["binaries"]["agent"], digest, "{}", node.id);
     }
-    assert_eq!(count_ingress_starts(forest), ingress_starts_before, "an ingress server has restarted");
+
+    // Only the forest of nats-servers accepts leaf nodes, and no reload makes a server advertise.
+    let restarts =
+        !forest.runs_nimsforest && must_advertise_to_old_leaf_nodes(nats::NEWEST_VERSION.parse().unwrap());
+    let expected_starts: Vec<_> =
+        ingress_starts_before.iter().map(|count| count + usize::from(restarts)).collect();
+    assert_eq!(count_ingress_starts(forest), expected_starts, "the starts of the ingress servers");
 
     // A restart of NimsForest also replaces the standby server of the node to which it moves.
     let allowed = if forest.runs_nimsforest { 2 } else { 0 };
@@ -126,30 +140,14 @@ pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
     assert!(replaced <= allowed, "the engines have changed from {engines_before:?} to {engines:?}");
 }
 
-fn wait_for_conversion(forest: &JourneyForest) {
-    let client = forest.connect();
-    let names = || client.request("STREAM.NAMES", &json!({}))["streams"].to_string();
-    wait_for_value("HELD is deleted", names, |names| names.contains("RIVER") && !names.contains("HELD"));
-    assert_eq!(forest.stream_info("RIVER")["config"]["subject_transform"]["dest"], "queued.river.>");
-}
-
-/// It would accept events, and process none.
-pub(super) fn previous_agent_is_refused(journey: &mut Journey) {
-    let agent = programs_dir().join("forest-agent");
-    let refusal = journey.forest.run(&format!("upgrade grove --agent-binary {}", agent.display())).json();
-    assert_eq!(refusal["error"]["reason"], "state_format", "{refusal:#}");
-}
-
-pub(super) fn waiting_events_of_the_old_backup_finish(journey: &mut Journey) {
+pub(super) fn parked_events_of_the_old_backup_finish(journey: &mut Journey) {
     let forest = &journey.forest;
-    assert!(!payments_in_soil(&forest.connect()).unwrap().contains(&WAITING_PAYMENTS[0]));
 
     forest.run_ok(&format!(
-        "backup restore grove --from {BACKUP_DIR} --stream RIVER --stream HELD --overwrite --no-safety-backup --timeout 5m"
+        "backup restore grove --from {BACKUP_DIR} --stream RIVER --overwrite --no-safety-backup --timeout 5m"
     ));
 
-    wait_until_in_soil(forest, &WAITING_PAYMENTS);
-    wait_for_conversion(forest);
+    replay(forest, &BACKED_UP_PAYMENTS);
 }
 
 /// Runs `work` while NimsForest gets payments as webhooks and from an external client. None of them may be lost, and no
@@ -211,19 +209,16 @@ pub(super) fn old_credentials_work(journey: &mut Journey) {
     assert_eq!(forest.stream_info("ORDERS")["state"]["messages"], 3);
 }
 
-/// A new forest would refuse this client. The old one must not, even after its spec has been applied again.
-pub(super) fn local_client_that_is_not_root_keeps_working(journey: &mut Journey) {
-    const PUBLISH: &str = r"exec 3<>/dev/tcp/127.0.0.1/4222
-printf 'CONNECT {}\r\nSUB reply 1\r\nPUB orders.local reply 2\r\nhi\r\n' >&3
-grep -m1 seq <&3";
+/// The spec omits `clients.local_users`, so the forest must keep the default that the previous release has stored.
+pub(super) fn local_client_that_is_not_root_stays_refused(journey: &mut Journey) {
     let forest = &journey.forest;
     forest.run_ok(&format!("apply -f {WRITTEN_SPEC}"));
 
     for node in forest.nodes() {
         // The first host of the network is the operator's.
-        let mut client = forest.network().shell_as(forest.machine_of(&node) + 1, "nobody", PUBLISH);
-        let reply = run_command(&mut client).assert_exit_code(0).stdout;
-        assert!(reply.contains(r#""stream":"ORDERS""#), "{}: {reply}", node.id);
+        let connects =
+            |user| forest.network().can_connect_as(forest.machine_of(&node) + 1, user, "127.0.0.1", 4222);
+        assert!(connects("root") && !connects("nobody"), "{}", node.id);
     }
 }
 

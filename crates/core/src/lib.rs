@@ -6,7 +6,7 @@
 //! | What the operator wants | [`spec`], and the [`signed_document`] that carries it to the nodes |
 //! | The other files on the share | [`registry`], [`cluster_record`], [`operation_lock`] |
 //! | A forest's data | [`streams`], [`backup`], [`backup_location`] |
-//! | The interfaces of a node | [`node_files`], [`health`], [`output`], [`rpc`] |
+//! | The interfaces of a node | [`node_files`], [`health`], [`output`], [`rpc`], [`log_level`] |
 //! | Problems and their remedies | [`diagnosis`], [`status_page`] |
 //! | What all of these build on | [`keys`], [`nats`] |
 //!
@@ -29,6 +29,7 @@ pub mod cluster_record;
 pub mod diagnosis;
 pub mod health;
 pub mod keys;
+pub mod log_level;
 pub mod nats;
 pub mod node_files;
 pub mod operation_lock;

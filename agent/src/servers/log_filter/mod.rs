@@ -1,6 +1,5 @@
 //! Tells the supervisor, which knows no program, how to forward the servers' output to the agent's log.
 
-mod level;
 mod routine;
 
 use forest_host::supervisor::ChildLogFilter;
@@ -9,7 +8,7 @@ use forest_host::supervisor::ChildLogFilter;
 /// and retains no lines.
 pub fn server_log_filter() -> ChildLogFilter {
     ChildLogFilter {
-        level: level::line_level,
+        level: forest_core::log_level::line_level,
         routine_kind: routine::routine_message,
         ..ChildLogFilter::default()
     }

@@ -1,10 +1,11 @@
-//! Finds the level that a line of a child's log states.
+//! Finds the level that a line of a server's log states.
 
 use tracing::Level;
 
 /// Returns the level of a line from nats-server, NimsForest or the Go runtime. Only the start of the message
 /// counts, because the rest may quote a client.
-pub(super) fn line_level(line: &str) -> Level {
+#[must_use]
+pub fn line_level(line: &str) -> Level {
     if line.starts_with("panic: ") || line.starts_with("fatal error: ") {
         return Level::ERROR;
     }

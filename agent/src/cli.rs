@@ -168,6 +168,18 @@ pub enum AgentCliSubcommand {
     /// List the streams of the whole forest and the state of their replicas (/streams)
     #[command(after_help = "Examples:\n  forest-agent streams\n  forest-agent streams --json")]
     Streams,
+    /// Print the last messages of a stream, or the keys and values of a bucket
+    #[command(after_help = "Examples:\n  forest-agent read ORDERS\n  forest-agent read ORDERS --from 17")]
+    Read(ReadArgs),
+    /// Make a work queue deliver its failed jobs again
+    #[command(after_help = "Examples:\n  forest-agent replay JOBS --dry-run\n  forest-agent replay JOBS")]
+    Replay {
+        /// Name of the work queue; ACCOUNT/NAME in a named account
+        stream: String,
+        /// Count the failed jobs, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+    },
     /// Compare the contents of each stream's replicas in the whole forest, and optionally repair them
     #[command(
         after_help = "Examples:\n  forest-agent verify\n  forest-agent verify --stream ORDERS --repair"
@@ -375,6 +387,25 @@ pub struct RebalanceArgs {
     pub wait: Duration,
 }
 
+/// Arguments of `read`.
+#[derive(Debug, Clone, Args)]
+pub struct ReadArgs {
+    /// Name of the stream or the bucket; ACCOUNT/NAME in a named account
+    pub stream: String,
+    /// Print only the messages with this subject, or this key; it may have wildcards
+    #[arg(long, visible_alias = "key")]
+    pub subject: Option<String>,
+    /// Print the messages from this sequence on, including a bucket's earlier values and deletions
+    #[arg(long, value_name = "SEQUENCE")]
+    pub from: Option<u64>,
+    /// Print at most this many messages or keys, up to 1000
+    #[arg(long, short = 'n', default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    pub count: u16,
+    /// Print whole payloads, up to 4 MiB in all, instead of the first 1000 bytes of each
+    #[arg(long)]
+    pub full: bool,
+}
+
 /// Arguments of `forest-agent verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
@@ -396,7 +427,14 @@ impl AgentCliSubcommand {
     /// Returns whether the command must be refused if the node's state has an unknown format. Only commands that cannot
     /// change the state are exempt, so that an operator can still diagnose the node.
     pub fn needs_readable_state(&self) -> bool {
-        !matches!(self, Self::Check | Self::Streams | Self::Status { .. } | Self::Register { dry_run: true })
+        !matches!(
+            self,
+            Self::Check
+                | Self::Streams
+                | Self::Read(_)
+                | Self::Status { .. }
+                | Self::Register { dry_run: true }
+        )
     }
 }
 

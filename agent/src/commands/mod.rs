@@ -15,6 +15,7 @@ mod declarations;
 mod forget;
 mod install;
 mod leave;
+mod messages;
 mod mount;
 mod notify;
 mod output;
@@ -50,7 +51,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
-use forest_core::rpc::{AgentRequest, ParkedEvents, Promote};
+use forest_core::rpc::{AgentRequest, ParkedEvents, Promote, ReplayJobs};
 use forest_host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME};
 use forest_jetstream::client::NatsClient;
 use forest_shared_file::RegistryTimeouts;
@@ -250,6 +251,10 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
         AgentCliSubcommand::Backup(BackupSubcommand::Create(args)) => backup::create(settings, common, args),
         AgentCliSubcommand::Streams => streams::run(settings, common),
         AgentCliSubcommand::Rebalance(args) => rebalance::run(settings, common, args),
+        AgentCliSubcommand::Read(args) => messages::run_read(settings, common, args),
+        AgentCliSubcommand::Replay { stream, dry_run } => {
+            messages::run_replay(settings, common, &ReplayJobs { stream: stream.clone(), dry_run: *dry_run })
+        }
         AgentCliSubcommand::Verify(args) => verify::run(settings, common, args),
         AgentCliSubcommand::Webhooks(command) => webhooks::run(settings, common, command),
         AgentCliSubcommand::Status { wait } => status::run(settings, common, environment, *wait),

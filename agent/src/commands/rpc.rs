@@ -21,8 +21,9 @@ use tokio_util::sync::CancellationToken;
 use self::caller::RpcCaller;
 use super::{
     AgentCliCommandError, CommandResult, ProcessEnv, backup, block_on, call_daemon, check_options,
-    check_state, clients, connect, declarations, forget, install, leave, notify, output, parked, pin,
-    remount, require_readable_state, restart, streams, try_block_on, uninstall, upgrade, verify, webhooks,
+    check_state, clients, connect, declarations, forget, install, leave, messages, notify, output, parked,
+    pin, remount, require_readable_state, restart, streams, try_block_on, uninstall, upgrade, verify,
+    webhooks,
 };
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -120,6 +121,8 @@ fn serve(config: &Path, environment: &ProcessEnv) -> CommandResult<()> {
             reply(request, forget::perform(&settings()?, environment, request, false).map(drop))
         }
         Request::VerifyStreams(request) => reply(request, verify::perform(&*settings()?, request, false)),
+        Request::ReadStream(request) => reply(request, messages::read(&unchecked()?, request)),
+        Request::ReplayJobs(request) => reply(request, messages::replay(&*settings()?, request)),
         Request::CloseSequenceGap(request) => reply(request, close_sequence_gap(&*settings()?, request)),
         Request::PlanDeclarations(request) => reply(request, declarations::plan(&unchecked()?, request)),
         Request::ApplyDeclarations(request) => {

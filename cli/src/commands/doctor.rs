@@ -245,8 +245,8 @@ async fn collect_logs(forest: &LocatedForest<'_>, probes: &[NodeProbeResult]) ->
         lines.push(json!(line));
         Ok(ControlFlow::Continue(()))
     };
-    let query = LogQuery { from, follow: false, tail: None };
-    if let Err(err) = stream_redacted_logs(forest, nodes, query, &mut on_line).await {
+    let query = LogQuery { from, ..LogQuery::default() };
+    if let Err(err) = stream_redacted_logs(forest, nodes, &query, &mut on_line).await {
         lines.push(json!({"error": err.to_string()}));
     }
     lines.split_off(lines.len().saturating_sub(MAX_BUNDLE_LOG_LINES))

@@ -27,6 +27,8 @@ impl Command {
             Self::Apply(args) => unless(args.dry_run || args.check, "apply"),
             Self::Grow(args) => unless(args.dry_run, "grow"),
             Self::Stream(StreamCommand::Rebalance(args)) => unless(args.dry_run, "stream rebalance"),
+            // Two of them at once would publish a job twice.
+            Self::Stream(StreamCommand::Replay(args)) => unless(args.dry_run, "stream replay"),
             Self::Node(NodeCommand::Repair(args)) => unless(args.options.safety.dry_run, "node repair"),
             Self::Shrink(args) => unless(args.safety.dry_run, "shrink"),
             Self::Node(NodeCommand::Restart(args)) => unless(args.safety.dry_run, "node restart"),
@@ -64,7 +66,7 @@ impl Command {
             | Self::List
             | Self::Export(_)
             | Self::Status(_)
-            | Self::Stream(StreamCommand::List(_))
+            | Self::Stream(StreamCommand::List(_) | StreamCommand::Read(_))
             | Self::Doctor(_)
             | Self::Events(_)
             | Self::Notify(_)

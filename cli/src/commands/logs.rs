@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use jiff::Timestamp;
 
 use crate::error::CliError;
@@ -16,6 +17,8 @@ use crate::ui::{CliCommandResult, CommandResult, StdoutState};
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus logs grove --follow
+  morpheus logs grove --errors --tail 20
+  morpheus logs grove --grep cus_1
   morpheus logs grove grove-node-2 --since 10m")]
 pub struct LogsArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
@@ -31,6 +34,12 @@ pub struct LogsArgs {
     /// Show only this many of the newest log lines of each node
     #[arg(long, short = 'n', value_name = "LINES")]
     pub tail: Option<usize>,
+    /// Show only errors and warnings, from the whole log
+    #[arg(long)]
+    pub errors: bool,
+    /// Show only log lines that contain this text in any case, from the whole log
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true, value_parser = NonEmptyStringValueParser::new())]
+    pub grep: Option<String>,
 }
 
 impl LogsArgs {
@@ -49,7 +58,9 @@ impl LogsArgs {
             }
         };
 
+        let mut is_empty = true;
         let mut on_line = |line: LogLine| -> Result<ControlFlow<()>, CliError> {
+            is_empty = false;
             let LogLine { node, source, text, .. } = &line;
             let stdout =
                 cx.ui.print_stream_item(&line, &format!("{node} {source} | {}", sanitize::line(text)))?;
@@ -58,8 +69,17 @@ impl LogsArgs {
                 StdoutState::Closed => Ok(ControlFlow::Break(())),
             }
         };
-        let query = LogQuery { from, follow: self.follow, tail: self.tail };
-        stream_redacted_logs(&forest, nodes, query, &mut on_line).await?;
+        let query = LogQuery {
+            from,
+            follow: self.follow,
+            tail: self.tail,
+            only_errors: self.errors,
+            text: self.grep.clone(),
+        };
+        stream_redacted_logs(&forest, nodes, &query, &mut on_line).await?;
+        if is_empty {
+            cx.ui.print_info("no log line matches");
+        }
         Ok(CliCommandResult::streamed())
     }
 }

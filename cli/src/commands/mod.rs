@@ -26,9 +26,11 @@ mod operator;
 mod parked;
 mod plant;
 mod promote;
+mod read;
 mod rebalance;
 mod repair;
 mod replace;
+mod replay;
 mod restart;
 mod revoke;
 mod rotate;
@@ -111,7 +113,7 @@ pub enum Command {
     Logs(logs::LogsArgs),
     /// Show the recent events of all nodes in chronological order
     Events(events::EventsArgs),
-    /// List streams, and verify or rebalance their replicas
+    /// List, read, replay, verify or rebalance streams
     #[command(subcommand)]
     Stream(nested::StreamCommand),
     /// Open a shell on a node, or run a command there

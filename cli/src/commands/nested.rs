@@ -4,8 +4,8 @@ use clap::Subcommand;
 use futures::FutureExt as _;
 
 use super::{
-    check, completions, config, init, operator, promote, rebalance, repair, replace, restart, revoke, rotate,
-    schema, start, stop, streams, verify,
+    check, completions, config, init, operator, promote, read, rebalance, repair, replace, replay, restart,
+    revoke, rotate, schema, start, stop, streams, verify,
 };
 use crate::machines::checks::check_setup;
 use crate::machines::context::CliCommandContext;
@@ -20,6 +20,10 @@ use crate::ui::CommandResult;
 pub enum StreamCommand {
     /// List the streams and consumers of a forest, and the state of their replicas
     List(streams::ListStreamsArgs),
+    /// Print the last messages of a stream, or the keys and values of a bucket
+    Read(read::ReadStreamArgs),
+    /// Make a work queue deliver its failed jobs again
+    Replay(replay::ReplayJobsArgs),
     /// Compare the contents of each stream's replicas, and optionally repair them
     Verify(verify::VerifyStreamsArgs),
     /// Even out the stream replicas and the leaders among the nodes of a forest
@@ -30,6 +34,8 @@ impl StreamCommand {
     pub(super) async fn run(self, cx: &CliCommandContext<'_>) -> CommandResult {
         match self {
             Self::List(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
+            Self::Read(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+            Self::Replay(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
             Self::Verify(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
             Self::Rebalance(args) => {
                 cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await

@@ -91,6 +91,8 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<SchemaListOutput>("schema", "morpheus config schema"),
     output::<SetupCheckOutput>("setup-check", "morpheus config check"),
     output::<StatusReport>("status", "morpheus status"),
+    output::<agent::StreamReadOutput>("stream-read", "morpheus stream read, forest-agent read"),
+    output::<agent::JobReplayOutput>("stream-replay", "morpheus stream replay, forest-agent replay"),
     output::<streams::StreamsOutput<'_>>("streams", "morpheus stream list"),
     output::<UserAddOutput<'_>>("user-add", "details of morpheus user add"),
     output::<UserFromOutput<'_>>("user-from", "details of morpheus user from"),

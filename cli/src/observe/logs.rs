@@ -23,7 +23,7 @@ use crate::ui::{Text, print_stderr};
 pub(crate) async fn stream_redacted_logs(
     forest: &LocatedForest<'_>,
     nodes: Vec<NodeId>,
-    query: LogQuery,
+    query: &LogQuery,
     on_line: &mut dyn FnMut(LogLine) -> Result<ControlFlow<()>, CliError>,
 ) -> Result<(), CliError> {
     let redactor = Redactor::default();
@@ -69,7 +69,7 @@ pub(crate) async fn stream_redacted_logs(
         return log_files::stream_files(files, query, &mut on_raw_line).await;
     }
 
-    let result = journal::stream_journals(journals.into_iter(), &mut on_raw_line).await;
+    let result = journal::stream_journals(journals.into_iter(), query, &mut on_raw_line).await;
     // The advice is the same for every node of a forest.
     let Some(transport) = transports.iter().flatten().next() else { return result };
     result.map_err(|error| transport.advise_on_login(error))

@@ -1,5 +1,6 @@
 //! Reads the systemd journals of a forest's nodes concurrently over SSH.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::ControlFlow;
 use std::process::Stdio;
@@ -19,7 +20,7 @@ use crate::transport::logs::{LogLine, LogQuery};
 use crate::transport::ssh::{CONNECTION_FAILED_STATUS, connection_lost_error};
 
 /// Default number of log lines shown per node without `--since`.
-const DEFAULT_TAIL_LINES: &str = "1000";
+const DEFAULT_TAIL_LINES: usize = 1000;
 /// Maximum number of bytes of ssh's stderr to report.
 const MAX_STDERR_BYTES: u64 = 2000;
 
@@ -27,6 +28,7 @@ const MAX_STDERR_BYTES: u64 = 2000;
 /// the command that prints its journal. A failed login is reported after the journals of the other nodes.
 pub(crate) async fn stream_journals(
     commands: impl Iterator<Item = (NodeId, Result<(String, Command), CliError>)>,
+    query: &LogQuery,
     on_line: &mut dyn FnMut(LogLine) -> Result<ControlFlow<()>, CliError>,
 ) -> Result<(), CliError> {
     let (sender, mut lines) = mpsc::channel(256);
@@ -36,7 +38,8 @@ pub(crate) async fn stream_journals(
     for (node, command) in commands {
         match command {
             Ok((destination, command)) => {
-                let reader = stream_node_journal(command, node.clone(), destination, sender.clone());
+                let reader =
+                    stream_node_journal(command, node.clone(), destination, query.clone(), sender.clone());
                 readers.spawn(async move { reader.await.err().map(|cause| format!("{node}: {cause}")) });
             }
             Err(error) if error.reason == Reason::SshFailed => {
@@ -64,7 +67,7 @@ pub(crate) async fn stream_journals(
 }
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
-pub(super) fn journalctl_args(query: LogQuery) -> Vec<String> {
+pub(super) fn journalctl_args(query: &LogQuery) -> Vec<String> {
     let fixed = ["journalctl", "--unit=forest-agent", "--output=json", "--no-pager", "--quiet"];
     let mut args = Vec::from(fixed.map(str::to_owned));
     if query.follow {
@@ -73,12 +76,46 @@ pub(super) fn journalctl_args(query: LogQuery) -> Vec<String> {
     if let Some(from) = query.from {
         args.push(format!("--since=@{}", from.as_second()));
     }
-    if let Some(tail) = query.tail {
+    if query.only_errors {
+        args.push("--priority=warning".to_owned());
+    }
+    if let Some(text) = &query.text {
+        args.push(format!("--grep={}", literal_pattern(text)));
+        args.push("--case-sensitive=false".to_owned());
+    }
+    // With both `--grep` and `--lines`, journalctl searches only the last lines or prints the matches in reverse,
+    // depending on its version.
+    if query.text.is_some() && (!query.follow || query.tail.is_none()) {
+        args.push("--no-tail".to_owned());
+    } else if let Some(tail) = tail(query) {
         args.push(format!("--lines={tail}"));
-    } else if query.from.is_none() {
-        args.push(format!("--lines={DEFAULT_TAIL_LINES}"));
     }
     args
+}
+
+/// Returns the number of past lines to show, or `None` for all.
+fn tail(query: &LogQuery) -> Option<usize> {
+    match query.tail {
+        None if query.from.is_none() => Some(DEFAULT_TAIL_LINES),
+        tail => tail,
+    }
+}
+
+/// Returns the number of lines to keep at the end of a search for a text, unless it has no end or no limit.
+fn tail_of_matches(query: &LogQuery) -> Option<usize> {
+    tail(query).filter(|_| query.text.is_some() && !query.follow)
+}
+
+/// Returns the regular expression that matches only `text`.
+fn literal_pattern(text: &str) -> String {
+    let mut pattern = String::new();
+    for character in text.chars() {
+        if character.is_ascii_punctuation() {
+            pattern.push('\\');
+        }
+        pattern.push(character);
+    }
+    pattern
 }
 
 /// Parses a line of `journalctl --output=json`.
@@ -104,6 +141,7 @@ async fn stream_node_journal(
     mut command: Command,
     node: NodeId,
     destination: String,
+    query: LogQuery,
     sender: mpsc::Sender<LogLine>,
 ) -> io::Result<()> {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
@@ -119,12 +157,23 @@ async fn stream_node_journal(
     let mut lines = BufReader::new(stdout).split(b'\n');
     let mut has_logged_in = false;
     let read_stdout = async {
+        let limit = tail_of_matches(&query);
+        let mut last_matches = VecDeque::new();
         while let Ok(Some(line)) = lines.next_segment().await {
             has_logged_in = true;
             let Some(line) = parse_entry(node.clone(), &String::from_utf8_lossy(&line)) else { continue };
-            if sender.send(line).await.is_err() {
+            if let Some(limit) = limit {
+                last_matches.push_back(line);
+                if last_matches.len() > limit {
+                    last_matches.pop_front();
+                }
+            } else if sender.send(line).await.is_err() {
                 return;
             }
+        }
+        for line in last_matches {
+            // The receiver is gone only if the operator has stopped reading.
+            let _ = sender.send(line).await;
         }
     };
     futures::join!(read_stdout, read_stderr);
@@ -133,7 +182,9 @@ async fn stream_node_journal(
     if has_logged_in && status.code() == Some(CONNECTION_FAILED_STATUS) {
         return Err(io::Error::other(connection_lost_error(&destination).message));
     }
-    if !status.success() {
+    // Like grep, journalctl fails without a message if nothing matches.
+    let has_no_match = query.text.is_some() && status.code() == Some(1) && stderr_text.trim().is_empty();
+    if !status.success() && !has_no_match {
         let cause = sanitize::line(stderr_text.trim());
         return Err(io::Error::other(format!("ssh {destination} failed with {status}: {cause}")));
     }
@@ -146,11 +197,45 @@ mod tests {
 
     #[test]
     fn log_since_and_tail_options_are_translated_to_journalctl_arguments() {
-        let remote_args =
-            |from: Option<Timestamp>, tail| journalctl_args(LogQuery { from, follow: false, tail }).join(" ");
+        let remote_args = |from: Option<Timestamp>, tail| {
+            journalctl_args(&LogQuery { from, tail, ..LogQuery::default() }).join(" ")
+        };
         assert!(remote_args(None, None).ends_with("--quiet --lines=1000"));
         assert!(remote_args(Some(Timestamp::UNIX_EPOCH), None).ends_with("--quiet --since=@0"));
         assert!(remote_args(Some(Timestamp::UNIX_EPOCH), Some(5)).ends_with("--quiet --since=@0 --lines=5"));
+    }
+
+    #[test]
+    fn search_covers_the_whole_journal_and_takes_its_text_literally() {
+        let errors = LogQuery { only_errors: true, tail: Some(5), ..LogQuery::default() };
+        assert!(journalctl_args(&errors).join(" ").ends_with("--priority=warning --lines=5"));
+
+        let text = LogQuery { text: Some("[Tree:a] ä".to_owned()), tail: Some(5), ..LogQuery::default() };
+        let args = journalctl_args(&text).join(" ");
+        assert!(args.ends_with(r"--grep=\[Tree\:a\] ä --case-sensitive=false --no-tail"), "{args}");
+    }
+
+    #[tokio::test]
+    async fn search_keeps_the_last_matches_and_may_find_none() {
+        let query = LogQuery { text: Some("a".to_owned()), tail: Some(2), ..LogQuery::default() };
+        for (script, expected) in [
+            (r#"printf '{"MESSAGE":"a%s"}\n' 1 2 3"#, Some("a2a3")),
+            ("exit 1", Some("")),
+            ("echo unreadable >&2; exit 1", None),
+        ] {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            let commands = [("n1".parse().unwrap(), Ok(("host".to_owned(), command)))];
+            let mut printed = String::new();
+            let mut on_line = |line: LogLine| {
+                printed += &line.text;
+                Ok(ControlFlow::Continue(()))
+            };
+
+            let result = stream_journals(commands.into_iter(), &query, &mut on_line).await;
+
+            assert_eq!(result.ok().map(|()| printed.as_str()), expected, "{script}");
+        }
     }
 
     #[test]

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_basics::id::NodeId;
+use forest_core::log_level::line_level;
 use jiff::Timestamp;
+use tracing::Level;
 
 use crate::error::CliError;
 use crate::transport::logs::{LogLine, LogQuery, MAX_SECRETS_AGE, keep_newest, parse_timestamp};
@@ -39,6 +41,7 @@ struct LocalLogReader {
     sources: BTreeMap<PathBuf, LogFileCursor>,
 }
 
+#[derive(Clone)]
 struct LogFileCursor {
     node: NodeId,
     name: String,
@@ -53,23 +56,22 @@ struct LogFileCursor {
 #[expect(clippy::disallowed_methods, reason = "following logs is a periodic task")]
 pub(crate) async fn stream_files(
     nodes: Vec<(NodeId, NodeLogFiles)>,
-    query: LogQuery,
+    query: &LogQuery,
     on_line: &mut dyn FnMut(LogLine) -> Result<ControlFlow<()>, CliError>,
 ) -> Result<(), CliError> {
     let mut logs = LocalLogReader { nodes, sources: BTreeMap::new() };
-    let mut is_first = true;
+    if query.is_search() || query.from.is_some() {
+        logs.add_rotated_files();
+    }
+    let mut tail = match query.tail {
+        // When following, show only a few past lines as context.
+        None if query.follow && query.from.is_none() => Some(DEFAULT_TAIL_LINES),
+        tail => tail,
+    };
     loop {
         let mut lines = logs.read_new_lines();
-        lines.retain(|line| query.from.is_none() || line.time >= query.from);
-        if is_first {
-            is_first = false;
-            let tail = match query.tail {
-                // When following, show only a few past lines as context.
-                None if query.follow && query.from.is_none() => Some(DEFAULT_TAIL_LINES),
-                tail => tail,
-            };
-            lines = keep_newest(lines, tail);
-        }
+        lines.retain(|line| is_selected(line, query));
+        let lines = keep_newest(lines, tail.take());
 
         for line in lines {
             if on_line(line)?.is_break() {
@@ -84,16 +86,31 @@ pub(crate) async fn stream_files(
     }
 }
 
+fn is_selected(line: &LogLine, query: &LogQuery) -> bool {
+    let is_error = || {
+        // The level of the agent's own lines follows their timestamp.
+        let is_own_error = line.source == AGENT_SOURCE_NAME
+            && matches!(line.text.split_ascii_whitespace().nth(1), Some("ERROR" | "WARN"));
+        is_own_error || matches!(line_level(&line.text), Level::ERROR | Level::WARN)
+    };
+    let has_text = |text: &String| line.text.to_lowercase().contains(&text.to_lowercase());
+    line.time >= query.from && (!query.only_errors || is_error()) && query.text.as_ref().is_none_or(has_text)
+}
+
 impl LocalLogReader {
     /// Returns the log lines written since the previous call, in time order. Unreadable logs are skipped.
     fn read_new_lines(&mut self) -> Vec<LogLine> {
         self.discover_log_files();
         let mut lines = Vec::new();
-        for (path, source) in &mut self.sources {
+        // In this order, a rotated file precedes the file that continues it.
+        for (path, source) in self.sources.iter_mut().rev() {
             if let Ok(text) = read_from_offset(path, source) {
                 source.append_lines(&text, &mut lines);
             }
         }
+        // The next rotation replaces these files with lines that have been read.
+        self.sources.retain(|path, _| is_current_log(path));
+
         // The sort is stable, so lines with the same timestamp stay in order.
         lines.sort_by_key(|line| line.time);
         lines
@@ -103,8 +120,7 @@ impl LocalLogReader {
         for (node, dir) in &self.nodes {
             let children =
                 std::fs::read_dir(&dir.child_logs).into_iter().flatten().flatten().map(|entry| entry.path());
-            let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
-            for path in children.filter(is_log).chain([dir.agent_log.clone()]) {
+            for path in children.filter(|path| is_current_log(path)).chain([dir.agent_log.clone()]) {
                 let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
                 let source = LogFileCursor {
                     node: node.clone(),
@@ -117,6 +133,19 @@ impl LocalLogReader {
             }
         }
     }
+
+    /// Includes the earlier parts of each log in the next reading. They are numbered from 1, as in `engine.log.1`.
+    fn add_rotated_files(&mut self) {
+        self.discover_log_files();
+        for (path, source) in self.sources.clone() {
+            let rotated = (1_u32..).map(|number| path.with_added_extension(number.to_string()));
+            self.sources.extend(rotated.take_while(|path| path.exists()).map(|path| (path, source.clone())));
+        }
+    }
+}
+
+fn is_current_log(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "log")
 }
 
 impl LogFileCursor {
@@ -129,7 +158,11 @@ impl LogFileCursor {
             .lines()
             .filter(|text| !(self.name == AGENT_SOURCE_NAME && is_forwarded_child_line(text)))
         {
-            self.last_timestamp = parse_timestamp(text).or(self.last_timestamp);
+            self.last_timestamp = match (parse_timestamp(text), self.last_timestamp) {
+                // NimsForest logs whole seconds, and its embedded server fractions of them.
+                (Some(time), Some(last)) if time.as_second() == last.as_second() => Some(time.max(last)),
+                (time, last) => time.or(last),
+            };
             lines.push(LogLine {
                 node: self.node.clone(),
                 source: self.name.clone(),
@@ -174,6 +207,45 @@ mod tests {
         for child in ["engine", "witness", "admin-server", "ingress"] {
             assert!(is_forwarded_child_line(&format!("[1] ready child=\"{child}\"")), "{child}");
         }
+    }
+
+    /// Returns the last word of each line that `query` selects from the logs of a node with NimsForest.
+    async fn last_words(query: LogQuery) -> Vec<String> {
+        let dir = tempfile::tempdir().unwrap();
+        let files =
+            NodeLogFiles { agent_log: dir.path().join("agent.log"), child_logs: dir.path().join("log") };
+        std::fs::create_dir(&files.child_logs).unwrap();
+        for (path, text) in [
+            ("agent.log", "2026-11-20T20:00:00Z  WARN exited\n2026-11-20T20:00:01Z  INFO no ERROR here\n"),
+            ("log/engine.log.1", "2026/11/22 20:00:00 [Tree:shop] Error in process(): rotated\n"),
+            (
+                "log/engine.log",
+                "[7] 2026/11/22 20:00:00.500000 [INF] ready\n2026/11/22 20:00:00 [Tree:shop] Processing newest\n",
+            ),
+        ] {
+            std::fs::write(dir.path().join(path), text).unwrap();
+        }
+
+        let mut words = Vec::new();
+        let mut on_line = |line: LogLine| {
+            words.push(line.text.rsplit(' ').next().unwrap().to_owned());
+            Ok(ControlFlow::Continue(()))
+        };
+        stream_files(vec![("n1".parse().unwrap(), files)], &query, &mut on_line).await.unwrap();
+        words
+    }
+
+    #[tokio::test]
+    async fn tail_ends_with_the_newest_line_of_nimsforest() {
+        assert_eq!(last_words(LogQuery { tail: Some(2), ..LogQuery::default() }).await, ["ready", "newest"]);
+    }
+
+    #[tokio::test]
+    async fn search_finds_lines_above_the_tail_and_in_rotated_files() {
+        let query = LogQuery { tail: Some(2), ..LogQuery::default() };
+        assert_eq!(last_words(LogQuery { only_errors: true, ..query.clone() }).await, ["exited", "rotated"]);
+        let text = Some("[tree:SHOP]".to_owned());
+        assert_eq!(last_words(LogQuery { text, ..query }).await, ["rotated", "newest"]);
     }
 
     #[test]

@@ -18,7 +18,7 @@ impl LogSource {
     /// Returns the journal of `destination`, where `root_command` runs a command line.
     pub(crate) fn journal(
         destination: String,
-        query: LogQuery,
+        query: &LogQuery,
         root_command: impl FnOnce(&[&str]) -> Command,
     ) -> Self {
         let args = journal::journalctl_args(query);

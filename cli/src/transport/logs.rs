@@ -55,15 +55,18 @@ pub(crate) fn keep_newest(mut lines: Vec<LogLine>, limit: Option<usize>) -> Vec<
     lines
 }
 
-/// Parses the timestamp of a log line. The agent writes RFC 3339, and nats-server writes `[pid] 2026/11/22
-/// 20:16:55.123456` in the local time zone.
+/// Parses the timestamp of a log line. The agent writes RFC 3339. NimsForest writes `2026/11/22 20:16:55`, and nats-server
+/// `[pid] 2026/11/22 20:16:55.123456`, both in the local time zone.
 pub(crate) fn parse_timestamp(line: &str) -> Option<Timestamp> {
     let mut fields = line.split_ascii_whitespace();
-    let first = fields.next()?;
-    if !first.starts_with('[') {
-        return first.parse().ok();
+    let mut date = fields.next()?;
+    if date.starts_with('[') {
+        date = fields.next()?;
     }
-    let text = format!("{}T{}", fields.next()?.replace('/', "-"), fields.next()?);
+    if !date.contains('/') {
+        return date.parse().ok();
+    }
+    let text = format!("{}T{}", date.replace('/', "-"), fields.next()?);
     let local: DateTime = text.parse().ok()?;
     local.to_zoned_datetime(TimeZone::system()).ok().map(|zoned| zoned.timestamp())
 }
@@ -85,7 +88,7 @@ pub fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
 }
 
 /// The selection of log lines to show.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct LogQuery {
     /// The time of the oldest log line to include.
     pub(crate) from: Option<Timestamp>,
@@ -93,6 +96,17 @@ pub(crate) struct LogQuery {
     pub(crate) follow: bool,
     /// Number of newest log lines to show per node. `None` selects the provider's default.
     pub(crate) tail: Option<usize>,
+    /// Whether only errors and warnings are included.
+    pub(crate) only_errors: bool,
+    /// The text that a line must contain, in any case.
+    pub(crate) text: Option<String>,
+}
+
+impl LogQuery {
+    /// Returns whether lines are selected by their content. The whole log is then searched, and `tail` counts the matches.
+    pub(super) fn is_search(&self) -> bool {
+        self.only_errors || self.text.is_some()
+    }
 }
 
 #[cfg(test)]
@@ -102,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timestamps_of_agent_and_nats_server_log_lines_are_parsed() {
+    fn timestamps_of_agent_nats_server_and_nimsforest_log_lines_are_parsed() {
         let expected = "2026-11-22T20:16:55.123456Z".parse().ok();
         assert_eq!(parse_timestamp("2026-11-22T20:16:55.123456Z  INFO started"), expected);
         let local = "2026-11-22T20:16:55.123456"
@@ -114,6 +128,8 @@ mod tests {
             parse_timestamp("[12] 2026/11/22 20:16:55.123456 [INF] Starting"),
             Some(local.timestamp())
         );
+        let whole_seconds = parse_timestamp("2026/11/22 20:16:55 [Tree:shop] Processing");
+        assert_eq!(whole_seconds.map(Timestamp::as_second), Some(local.timestamp().as_second()));
         assert_eq!(parse_timestamp("  at 3:1"), None);
         assert_eq!(parse_timestamp("[INF] x y"), None);
     }

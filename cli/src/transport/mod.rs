@@ -50,7 +50,7 @@ pub(crate) trait Transport {
     }
 
     /// Returns where the logs of the agent and its servers are read.
-    fn log_source(&self, query: LogQuery) -> LogSource;
+    fn log_source(&self, query: &LogQuery) -> LogSource;
 
     /// Adds to the `error` of a refused login how this machine gets one, if the provider knows that.
     fn advise_on_login(&self, error: CliError) -> CliError {

@@ -505,11 +505,11 @@ reasons! {
         "upgrade every node with `morpheus upgrade FOREST --bundled-agent`, and run the build of NimsForest that \
          docs/guides/nimsforest.md names";
     /// NimsForest has stopped unexpectedly. Its next run repeats the events that it had not finished.
-    NimsforestExited = "nimsforest_exited", "if it happens again, find the cause with `morpheus logs FOREST`";
+    NimsforestExited = "nimsforest_exited", "if it happens again, find the cause with `morpheus logs FOREST --errors`";
     /// NimsForest cannot decode a message in HUMUS, and receives it again without end.
     NimsforestUndecodableMessage = "nimsforest_undecodable_message",
-        "find the message with `nats stream view HUMUS` and delete it with `nats stream rmm HUMUS SEQUENCE`; the warning \
-         ends a minute later";
+        "find the message with `morpheus stream read FOREST HUMUS`, and delete it with `nats stream rmm HUMUS SEQUENCE`; \
+         the warning ends a minute later";
     /// This version of NimsForest does not log the end of its start, so the agent assumes that it works.
     NimsforestUntestedVersion = "nimsforest_untested_version",
         "test restarts and failover with this version before you rely on them, or install another release \
@@ -644,7 +644,7 @@ reasons! {
          consumer's stuck_after in the spec if it is declared, or else forest.stuck_after in the metadata";
     /// A work queue has held jobs for a minute that have used up their consumer's `max_deliver`.
     JobsFailed = "jobs_failed",
-        "fix the cause and replay the jobs, or delete each by its sequence; `morpheus doctor FOREST` prints the commands";
+        "fix the cause, and run `morpheus stream replay FOREST STREAM`";
     /// A source or a mirror has been behind its origin for ten minutes, and has copied nothing in that time.
     StreamCopyStuck = "stream_copy_stuck",
         "raise the limit of the stream that refuses the next message, such as max_msgs or max_msg_size; otherwise look \

@@ -36,7 +36,14 @@ fn nimsforest_level(message: &str) -> Level {
     let starts_with = |words: &[&str]| words.iter().any(|word| message.starts_with(word));
     if starts_with(&["❌", "Error ", "Failed ", "Server error", "Dance error", "Request failed"]) {
         Level::ERROR
-    } else if starts_with(&["⚠", "Warning", "Invalid ", "Signature verification failed"]) {
+    } else if starts_with(&[
+        "⚠",
+        "Warning",
+        "Invalid ",
+        "Received invalid ",
+        "Ignoring non-",
+        "Signature verification failed",
+    ]) {
         Level::WARN
     } else {
         Level::INFO
@@ -62,6 +69,7 @@ mod tests {
             ("  ⚠️  No API key", Level::WARN),
             ("2026/11/22 20:16:55 [PaymentTree] Parsed failed payment: Error x", Level::INFO),
             ("", Level::INFO),
+            ("2026/11/22 20:16:55 [TelegramSongbird] bot: Ignoring non-telegram chirp", Level::WARN),
         ] {
             assert_eq!(line_level(line), level, "{line}");
         }

@@ -8,6 +8,7 @@
 mod clients;
 mod commands;
 mod endpoints;
+mod messages;
 mod parked;
 mod webhooks;
 
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 pub use clients::*;
 pub use commands::*;
 pub use endpoints::*;
+pub use messages::*;
 pub use parked::*;
 pub use webhooks::*;
 

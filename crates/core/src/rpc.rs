@@ -33,9 +33,9 @@ use crate::backup::{BackupManifest, StoragePermissions};
 use crate::health::HealthReport;
 use crate::keys::NodePublicKey;
 use crate::output::{
-    CheckStateOutput, ClientListOutput, InstallOutput, LeaveOutput, ParkedEventsOutput, PinOutput,
-    PromoteOutput, RejoinOutput, RemountOutput, SelfReportOutput, UninstallOutput, WebhookDeliveryOutput,
-    WebhookDiscardOutput, WebhookListOutput,
+    CheckStateOutput, ClientListOutput, InstallOutput, JobReplayOutput, LeaveOutput, ParkedEventsOutput,
+    PinOutput, PromoteOutput, RejoinOutput, RemountOutput, SelfReportOutput, StreamReadOutput,
+    UninstallOutput, WebhookDeliveryOutput, WebhookDiscardOutput, WebhookListOutput,
 };
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use crate::spec::ForestSpec;
@@ -141,6 +141,8 @@ agent_requests! {
     "list_clients/1": ListClients -> ClientListOutput,
     "rebalance/1": Rebalance -> BalancePlan,
     "verify_streams/1": VerifyStreams -> VerificationReport,
+    "read_stream/1": ReadStream -> StreamReadOutput,
+    "replay_jobs/1": ReplayJobs -> JobReplayOutput,
     "close_sequence_gap/1": CloseSequenceGap -> Option<SequenceGap>,
     "plan_declarations/2": PlanDeclarations -> DeclarationPlan,
     "apply_declarations/2": ApplyDeclarations -> Vec<DeclarationRefusal>,

@@ -12,6 +12,7 @@ pub mod error;
 pub mod hedge;
 pub mod leadership;
 pub mod liveness;
+pub mod messages;
 pub mod monitor;
 pub mod mover;
 pub mod mqtt;

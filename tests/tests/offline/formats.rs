@@ -305,6 +305,12 @@ fn sample_requests_for_stored_webhooks_are_understood() {
 }
 
 #[test]
+fn sample_requests_for_the_messages_of_streams_are_understood() {
+    let requests = parse_lines::<AnyAgentRequest>("0.3/wire/stream-rpc-requests.jsonl");
+    assert!(matches!(requests[..], [AnyAgentRequest::ReadStream(_), AnyAgentRequest::ReplayJobs(_)]));
+}
+
+#[test]
 fn sample_messages_of_the_built_in_share_are_understood() {
     let requests = parse_lines::<ShareRequest>("0.1/wire/share-requests.jsonl");
     assert!(matches!(requests.last(), Some(ShareRequest::DocumentAfter(6))));

@@ -128,7 +128,7 @@ pub(super) async fn load_engine_files(
 
 fn failed_start_error(node: &NodeId, cause: &str) -> OperationError {
     let message = format!("NimsForest has not started completely on {node}: {}", sanitize::line(cause));
-    let next = format!("see `morpheus logs FOREST {node}`");
+    let next = format!("see `morpheus logs FOREST {node} --errors`");
     OperationError::Harmful(CliError::new(Reason::NimsforestRuntime, message).or_next(next))
 }
 

@@ -293,7 +293,7 @@ impl Transport for CloudTransport<'_> {
         Some(self.ssh.command(&[["-N"].as_slice(), &forwarding_options(forward)].concat(), &[]))
     }
 
-    fn log_source(&self, query: LogQuery) -> LogSource {
+    fn log_source(&self, query: &LogQuery) -> LogSource {
         LogSource::journal(format!("root@{}", self.ssh.host.ip()), query, |args| self.ssh.command(&[], args))
     }
 

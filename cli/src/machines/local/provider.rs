@@ -390,7 +390,7 @@ impl Transport for LocalTransport<'_> {
         None
     }
 
-    fn log_source(&self, _: LogQuery) -> LogSource {
+    fn log_source(&self, _: &LogQuery) -> LogSource {
         LogSource::Files(NodeLogFiles { agent_log: self.dir.agent_log(), child_logs: self.dir.child_logs() })
     }
 

@@ -54,7 +54,7 @@ impl Transport for SshTransport {
         self.0.record_login().await
     }
 
-    fn log_source(&self, query: LogQuery) -> LogSource {
+    fn log_source(&self, query: &LogQuery) -> LogSource {
         LogSource::journal(self.0.target.destination.clone(), query, |args| self.0.root_command(args))
     }
 

@@ -360,33 +360,17 @@ impl StreamProblem {
         }
     }
 
-    /// A reset deletes the failed jobs below its sequence, and all of them if it has none (measured with 2.15.1). The
-    /// oldest message of the queue may be a job that still runs, so no deletion is spelled out.
+    /// The oldest message of the queue may be a job that still runs, so no deletion is spelled out.
     fn failed_jobs_advice(&self) -> String {
-        const DELETE: &str = "`nats stream rmm STREAM SEQUENCE`";
-
-        let first_seq = self.facts.first_seq.unwrap_or(1);
-        let oldest = self.facts.failed_seq.unwrap_or(first_seq);
-        let look = format!(
-            "read the oldest job with `nats stream get STREAM {oldest}`, which may still be running, and fix the cause"
-        );
-        if self.facts.fixed {
-            return format!(
-                "{look}; then publish each failed job again, and delete its original with {DELETE}; \
-                 do so soon, because nats-server before 2.14 deletes them when a leader changes"
-            );
-        }
-
-        let reset = format!("`nats consumer reset STREAM CONSUMER --sequence {first_seq}`");
-        let replay = match &self.facts.only_consumer {
-            Some(consumer) => fill_placeholder(&reset, "CONSUMER", consumer),
-            None => format!("{reset} for each consumer"),
+        let oldest = self.facts.failed_seq.or(self.facts.first_seq).unwrap_or(1);
+        let urgency = if self.facts.fixed {
+            "; do so soon, because nats-server before 2.14 deletes failed jobs when a leader changes"
+        } else {
+            ""
         };
-        let others =
-            self.facts.failed_seq.map_or("", |_| "; then check again for the jobs of other consumers");
         format!(
-            "{look}; then replay the jobs with {replay}, which also repeats those that are running, \
-             or delete a failed one with {DELETE}{others}"
+            "read the oldest jobs with `morpheus stream read FOREST STREAM --from {oldest}`, and fix the cause; then run \
+             `morpheus stream replay FOREST STREAM`{urgency}"
         )
     }
 

@@ -142,6 +142,8 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         }
         ["node", "repair", ..] => ("systemctl start forest-agent".to_owned(), "the affected node"),
         ["logs", _] => ("journalctl -u forest-agent".to_owned(), "the affected node"),
+        ["logs", _, "--errors"] => ("journalctl -u forest-agent -p warning".to_owned(), "the affected node"),
+        ["logs", _, node, "--errors"] => ("journalctl -u forest-agent -p warning".to_owned(), node),
         ["logs", _, node] => ("journalctl -u forest-agent".to_owned(), node),
         ["node", "restart", _, node] => (agent("restart", &[]), node),
         ["node", "restart", ..] => (agent("restart", &[]), IN_TURN),
@@ -157,7 +159,7 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         // An agent lists its streams only for its own machine and its peers.
         ["stream", "list", _, ref options @ ..] => (agent("streams", options), "a node"),
         ["parked", command, _, ref options @ ..] => (agent(&format!("parked {command}"), options), "a node"),
-        ["stream", command @ ("verify" | "rebalance"), _, ref options @ ..] => {
+        ["stream", command @ ("read" | "replay" | "verify" | "rebalance"), _, ref options @ ..] => {
             (agent(command, options), "a node")
         }
         ["webhooks", command, _, ref options @ ..] => {

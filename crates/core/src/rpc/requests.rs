@@ -243,6 +243,30 @@ pub struct VerifyStreams {
     pub accept_data_loss: bool,
 }
 
+/// Returns the last messages of a stream, or the keys of a bucket that were written last. It changes nothing.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ReadStream {
+    /// The qualified name of the stream or the bucket.
+    pub stream: String,
+    /// The filter for the subjects, or for the keys of a bucket.
+    pub subject: Option<String>,
+    /// The sequence from which messages are returned instead of the last ones.
+    pub from: Option<u64>,
+    /// Maximum number of messages.
+    pub count: u16,
+    /// Whether whole payloads are returned.
+    pub full: bool,
+}
+
+/// Makes the consumers of a work queue deliver their failed jobs again.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ReplayJobs {
+    /// The qualified name of the queue.
+    pub stream: String,
+    /// Whether the jobs are only counted.
+    pub dry_run: bool,
+}
+
 /// Advances a stream to the consumers that are ahead of it. An obstacle is part of the result, and not an error.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CloseSequenceGap {

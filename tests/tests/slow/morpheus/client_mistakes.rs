@@ -9,7 +9,7 @@ use forest_tests::client::{BlockingJetStreamTestClient, retry};
 use forest_tests::process::signal;
 use forest_tests::wait::wait_for_value;
 use rustix::process::Signal;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::runtime::Runtime;
 
 use crate::common::cli_host::LocalForestCliFixture;
@@ -129,23 +129,18 @@ fn failed_jobs_of_filtered_consumers_are_replayed(cli: &LocalForestCliFixture) {
         answer_next_job(consumer, AckKind::Ack);
     }
 
-    for (count, consumer, failed) in [("3 jobs", "smtp", &[2, 3][..]), ("1 job", "sms", &[5][..])] {
-        let [_, next] = wait_for_value(
-            &format!("doctor counts {count}"),
-            || wait_for_only_finding(cli, "jobs_failed"),
-            |[message, _]| message.contains(count),
-        );
-        let commands = find_commands(&next);
-        assert!(commands[0].line.starts_with(&format!("nats stream get MAIL {} ", failed[0])), "{next}");
-        assert!(
-            commands[1].line.starts_with(&format!("nats consumer reset MAIL {consumer} --sequence 1 ")),
-            "{next}"
-        );
+    let [_, next] = wait_for_value(
+        "doctor counts the jobs",
+        || wait_for_only_finding(cli, "jobs_failed"),
+        |[message, _]| message.contains("3 jobs"),
+    );
+    let commands = find_commands(&next);
+    let run = |index: usize| cli.run_ok(&Vec::from_iter(commands[index].line.split(' ').skip(1)));
+    assert_eq!(run(0)["messages"][0]["sequence"], 2, "{next}");
 
-        client.request(&format!("CONSUMER.RESET.MAIL.{consumer}"), &json!({"seq": 1}));
-        for seq in failed {
-            assert_eq!(answer_next_job(consumer, AckKind::Ack), *seq);
-        }
+    run(1);
+    for (consumer, seq) in [("smtp", 2), ("smtp", 3), ("sms", 5)] {
+        assert_eq!(answer_next_job(consumer, AckKind::Ack), seq);
     }
 
     cli.wait_until_doctor_is_clean();

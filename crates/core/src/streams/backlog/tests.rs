@@ -510,16 +510,13 @@ fn failed_jobs_stay_reported_while_their_consumer_elects_a_leader() {
 }
 
 #[test]
-fn remedy_for_failed_jobs_resets_only_to_a_sequence_and_only_on_servers_that_can() {
+fn remedy_for_failed_jobs_replays_them_and_is_urgent_on_servers_that_delete_them() {
     let mut forest = forest_with_failed_jobs();
     forest.run(2);
-    assert!(!forest.remedy().contains("reset"), "{}", forest.remedy());
+    assert!(forest.remedy().contains("do so soon"), "{}", forest.remedy());
 
     forest.api_level = 4;
     forest.run(1);
-    assert!(
-        forest.remedy().contains("`nats consumer reset JOBS worker --sequence 17`"),
-        "{}",
-        forest.remedy()
-    );
+    let remedy = forest.remedy();
+    assert!(remedy.contains(" JOBS --from 17`") && remedy.ends_with(" JOBS`"), "{remedy}");
 }

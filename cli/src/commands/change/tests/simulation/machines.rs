@@ -289,7 +289,7 @@ impl Transport for SimulatedTransport {
         None
     }
 
-    fn log_source(&self, _: LogQuery) -> LogSource {
+    fn log_source(&self, _: &LogQuery) -> LogSource {
         unreachable!("a simulated machine has no logs")
     }
 }

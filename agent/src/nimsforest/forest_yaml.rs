@@ -1,14 +1,16 @@
-//! Reads the components in NimsForest's configuration file, `forest.yaml`.
+//! Finds and reads NimsForest's configuration file, `forest.yaml`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, Read as _};
 use std::path::Path;
 
+use forest_core::nimsforest::forest_yaml::ConfiguredTree;
 use forest_core::streams::BUILT_IN_SUBJECTS;
 use forest_host::engine_dir::{EngineOwnedDir, if_exists};
 use forest_host::supervisor::ChildCommand;
 use forest_shared_file::safe_open::open_configured;
-use serde::Deserialize;
+
+pub use forest_core::nimsforest::forest_yaml::ForestYaml;
 
 /// The variable that names NimsForest's configuration file.
 const CONFIG_VARIABLE: &str = "FOREST_CONFIG";
@@ -16,58 +18,6 @@ const CONFIG_VARIABLE: &str = "FOREST_CONFIG";
 pub const DEFAULT_CONFIG_PATHS: [&str; 3] =
     ["config/forest.yaml", "/etc/nimsforest/forest.yaml", "forest.yaml"];
 const MAX_CONFIG_BYTES: u64 = 4 << 20;
-
-/// The components of a `forest.yaml` by name, with the subjects that connect them.
-#[derive(Debug, Default, Deserialize)]
-pub struct ForestYaml {
-    trees: Option<BTreeMap<String, ConfiguredTree>>,
-    pub treehouses: Option<BTreeMap<String, ConfiguredSubscriber>>,
-    pub nims: Option<BTreeMap<String, ConfiguredSubscriber>>,
-    pub songbirds: Option<BTreeMap<String, ConfiguredSongbird>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct ConfiguredTree {
-    watches: String,
-    pub publishes: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct ConfiguredSubscriber {
-    pub subscribes: String,
-    pub publishes: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct ConfiguredSongbird {
-    pub listens: String,
-}
-
-impl ConfiguredTree {
-    /// Returns the subject filter of the tree's consumer. NimsForest adds the prefix if it is missing.
-    pub fn filter(&self) -> String {
-        if self.watches.starts_with("river.") {
-            self.watches.clone()
-        } else {
-            format!("river.{}", self.watches)
-        }
-    }
-}
-
-impl ForestYaml {
-    /// Returns `None` if `text` does not parse. NimsForest may still be able to use it, because it has another YAML parser.
-    pub fn parse(text: &str) -> Option<Self> {
-        serde_saphyr::from_str::<Option<Self>>(text).ok().map(Option::unwrap_or_default)
-    }
-
-    /// Returns the trees that can have a consumer.
-    pub fn trees(&self) -> impl Iterator<Item = &ConfiguredTree> {
-        self.trees.iter().flat_map(BTreeMap::values).filter(|tree| is_valid_filter(&tree.filter()))
-    }
-}
 
 /// Returns the subject filters of the built-in trees and of those in `config`. Without one, every subject counts as watched.
 pub fn watched_subjects(config: Option<&ForestYaml>) -> Vec<String> {
@@ -108,14 +58,6 @@ fn read_config(working_dir: &Path, path: &Path) -> io::Result<String> {
     io::read_to_string(file.take(MAX_CONFIG_BYTES))
 }
 
-/// Returns whether a consumer can have this filter. NimsForest reports any other as a failure of its tree.
-fn is_valid_filter(filter: &str) -> bool {
-    let literal_part = filter.strip_suffix(".>").unwrap_or(filter);
-    literal_part
-        .split('.')
-        .all(|token| !token.is_empty() && token != ">" && !token.contains(char::is_whitespace))
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -125,20 +67,6 @@ mod tests {
     fn watched_with(command: &ChildCommand) -> Vec<String> {
         let config = read_forest_yaml(command).ok().and_then(|text| ForestYaml::parse(&text));
         watched_subjects(config.as_ref())
-    }
-
-    fn configured_subjects(text: &str) -> Option<Vec<String>> {
-        Some(ForestYaml::parse(text)?.trees().map(ConfiguredTree::filter).collect())
-    }
-
-    #[test]
-    fn watched_subjects_include_the_valid_filters_of_the_trees_in_forest_yaml() {
-        let text = "sources: {}\ntrees:\n  a: { watches: river.chat.*, script: a.lua }\n  b: { watches: mail.> }\n  \
-                    c: { watches: river..x }\n";
-        assert_eq!(configured_subjects(text).unwrap(), ["river.chat.*", "river.mail.>"]);
-        for without_trees in ["", "trees:\n", "nims: {}\n"] {
-            assert_eq!(configured_subjects(without_trees).unwrap(), [""; 0], "{without_trees}");
-        }
     }
 
     #[test]

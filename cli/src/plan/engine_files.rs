@@ -125,8 +125,8 @@ pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec
 /// Returns a warning if forest.yaml refers to variables that the forest lacks. NimsForest takes them as empty, and then
 /// accepts webhooks without a signature.
 pub(crate) fn describe_unset_variables(document: &ForestDocument) -> Option<String> {
-    let files = &document.engine_files;
-    let lines = files.get(files.forest_yaml()?)?.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let lines =
+        document.engine_files.forest_yaml_text().lines().filter(|line| !line.trim_start().starts_with('#'));
     let unset: BTreeSet<&str> =
         lines.flat_map(referenced_variables).filter(|name| !document.has_engine_variable(name)).collect();
     if unset.is_empty() {

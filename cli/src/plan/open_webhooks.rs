@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use forest_basics::redact::is_hard_to_guess;
+use forest_core::nimsforest::forest_yaml::ConfiguredSource;
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::{ANY_NETWORK, MachineProviderKind, NIMSFOREST_WEBHOOK_VARIABLE, NimsforestHttpPorts};
-use serde_json::Value;
 
 use crate::error::CliError;
 use crate::plan::Planner;
@@ -112,31 +112,29 @@ fn webhook_reach(document: &ForestDocument) -> WebhookReach {
 /// Returns the sources that are too weak for those who can reach them, by name. NimsForest itself reports a file that cannot
 /// be parsed.
 fn exposed_sources(document: &ForestDocument) -> BTreeMap<String, SourceWeakness> {
-    let files = &document.engine_files;
-    let forest_yaml = files.forest_yaml().and_then(|path| files.get(path)).unwrap_or_default();
-    let root: Value = serde_saphyr::from_str(forest_yaml).unwrap_or_default();
+    let config = document.engine_files.config().unwrap_or_default();
     let reach = webhook_reach(document);
 
     let mut exposed = BTreeMap::new();
-    for (name, source) in root["sources"].as_object().into_iter().flatten() {
+    for (name, source) in config.sources() {
         let Some(weakness) = find_weakness(source, document) else { continue };
         if reach == WebhookReach::Everyone
             || reach == WebhookReach::Networks && weakness == SourceWeakness::EmptySecret
         {
-            exposed.insert(name.clone(), weakness);
+            exposed.insert(name.to_owned(), weakness);
         }
     }
     exposed
 }
 
-fn find_weakness(source: &Value, document: &ForestDocument) -> Option<SourceWeakness> {
-    let has_random_path = source["path"].as_str().unwrap_or_default().split('/').any(is_random_segment);
+fn find_weakness(source: &ConfiguredSource, document: &ForestDocument) -> Option<SourceWeakness> {
+    let has_random_path = source.path.split('/').any(is_random_segment);
     let is_empty = |secret: &str| {
         secret.is_empty() || referenced_variables(secret).any(|name| !document.has_engine_variable(name))
     };
-    match (source["type"].as_str()?, &source["secret"]) {
-        ("http_webhook", Value::String(secret)) if is_empty(secret) => Some(SourceWeakness::EmptySecret),
-        ("http_webhook", Value::Null) if !has_random_path => Some(SourceWeakness::NoSecret),
+    match (source.kind.as_str(), &source.secret) {
+        ("http_webhook", Some(secret)) if is_empty(secret) => Some(SourceWeakness::EmptySecret),
+        ("http_webhook", None) if !has_random_path => Some(SourceWeakness::NoSecret),
         ("telegram", _) if !has_random_path => Some(SourceWeakness::TelegramPath),
         _ => None,
     }

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | What the operator wants | [`spec`], and the [`signed_document`] that carries it to the nodes |
 //! | The other files on the share | [`registry`], [`cluster_record`], [`operation_lock`] |
+//! | NimsForest's application | [`nimsforest`] |
 //! | A forest's data | [`streams`], [`backup`], [`backup_location`] |
 //! | The interfaces of a node | [`node_files`], [`health`], [`output`], [`rpc`], [`log_level`] |
 //! | Problems and their remedies | [`diagnosis`], [`status_page`] |
@@ -31,6 +32,7 @@ pub mod health;
 pub mod keys;
 pub mod log_level;
 pub mod nats;
+pub mod nimsforest;
 pub mod node_files;
 pub mod operation_lock;
 pub mod output;

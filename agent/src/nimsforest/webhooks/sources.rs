@@ -3,21 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::http::Method;
-use serde::Deserialize;
-
-/// The types of the sources that NimsForest serves on its webhook port.
-const WEBHOOK_TYPES: [&str; 2] = ["http_webhook", "telegram"];
-
-#[derive(Deserialize)]
-struct ForestYamlSources {
-    sources: Option<BTreeMap<String, ForestYamlSource>>,
-}
-
-#[derive(Deserialize)]
-struct ForestYamlSource {
-    r#type: Option<String>,
-    path: Option<String>,
-}
+use forest_core::nimsforest::forest_yaml::ForestYaml;
 
 /// The path of each webhook source, by its name. A path can be a source's only secret, so this has no `Debug`.
 #[derive(Default)]
@@ -26,12 +12,10 @@ pub(super) struct WebhookSources(BTreeMap<String, String>);
 impl WebhookSources {
     /// Returns the sources in the text of a `forest.yaml`, or `None` if it does not parse.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let config = serde_saphyr::from_str::<Option<ForestYamlSources>>(text).ok()?;
         let mut paths = BTreeMap::new();
-        for (name, source) in config.and_then(|config| config.sources).unwrap_or_default() {
-            let is_webhook = source.r#type.is_some_and(|kind| WEBHOOK_TYPES.contains(&kind.as_str()));
-            if let Some(path) = source.path.filter(|path| is_webhook && path.starts_with('/')) {
-                paths.insert(name, path);
+        for (name, source) in ForestYaml::parse(text)?.sources() {
+            if let Some(path) = source.webhook_path() {
+                paths.insert(name.to_owned(), path.to_owned());
             }
         }
         Some(Self(paths))

@@ -6,15 +6,11 @@ use std::io::Read as _;
 use std::path::{Component, Path, PathBuf};
 
 use forest_basics::reason::Reason;
+use forest_core::nimsforest::forest_yaml::ForestYaml;
 use forest_core::spec::engine_files::{EngineFiles, FOREST_YAML};
-use serde_json::Value;
 
 use super::MAX_FILE_BYTES;
 use crate::error::CliError;
-
-/// The sections of forest.yaml whose entries refer to a file, each with the key that holds its path.
-const FILE_REFERENCE_KEYS: [(&str, &str); 3] =
-    [("trees", "script"), ("treehouses", "script"), ("nims", "prompt")];
 
 /// Reads NimsForest's configuration files, including those that forest.yaml refers to. Their paths are recorded below a
 /// common directory, so that each keeps its position relative to forest.yaml, which is how NimsForest finds it.
@@ -90,14 +86,9 @@ fn read_engine_file(path: &Path) -> Result<String, CliError> {
 /// Returns the relative paths of the scripts and prompts in a forest.yaml. An absolute path refers to the node's own
 /// disk. A file that cannot be parsed has no references, and NimsForest reports what is wrong with it.
 fn find_file_references(forest_yaml: &str) -> Vec<PathBuf> {
-    let Ok(root) = serde_saphyr::from_str::<Value>(forest_yaml) else { return Vec::new() };
-    let mut references = Vec::new();
-    for (section, key) in FILE_REFERENCE_KEYS {
-        let entries = root[section].as_object().into_iter().flatten();
-        references.extend(entries.filter_map(|(_, entry)| entry[key].as_str()).map(PathBuf::from));
-    }
-    references.retain(|path| path.is_relative());
-    references
+    let config = ForestYaml::parse(forest_yaml).unwrap_or_default();
+    let files = config.components().into_iter().filter_map(|component| component.file);
+    files.map(PathBuf::from).filter(|path| path.is_relative()).collect()
 }
 
 /// Removes `..` from an absolute path without following symbolic links, as NimsForest does.

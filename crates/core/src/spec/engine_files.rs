@@ -10,6 +10,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::nimsforest::forest_yaml::ForestYaml;
+
 /// The file name of NimsForest's main configuration file, which refers to the other files.
 pub const FOREST_YAML: &str = "forest.yaml";
 
@@ -89,6 +91,18 @@ impl EngineFiles {
     #[must_use]
     pub fn forest_yaml(&self) -> Option<&str> {
         self.0.keys().map(String::as_str).find(|path| is_forest_yaml(path))
+    }
+
+    /// Returns the text of forest.yaml, which is empty if there are no files.
+    #[must_use]
+    pub fn forest_yaml_text(&self) -> &str {
+        self.forest_yaml().and_then(|path| self.get(path)).unwrap_or_default()
+    }
+
+    /// Returns the content of forest.yaml, or `None` if it does not parse.
+    #[must_use]
+    pub fn config(&self) -> Option<ForestYaml> {
+        ForestYaml::parse(self.forest_yaml_text())
     }
 }
 

@@ -46,6 +46,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::nats::monitor::{RetentionPolicy, StorageType};
 use crate::nats::quirks::ReplicaProtocol;
+use crate::nimsforest::built_in::BUILT_IN_TREES;
 
 pub use backlog::{BacklogTracker, MqttSessionKind, StuckBacklog};
 pub use build::{AssignedStreams, StreamServerResponses};
@@ -84,7 +85,7 @@ pub const HUMUS: &str = "HUMUS";
 /// NimsForest's consumer of [`HUMUS`]. It is the only one that is kept across runs.
 pub const DECOMPOSER: &str = "decomposer";
 /// The subjects of the trees that are compiled into NimsForest. Each has its own consumer on [`RIVER`].
-pub const BUILT_IN_SUBJECTS: [&str; 2] = ["river.stripe.webhook", "river.general.>"];
+pub const BUILT_IN_SUBJECTS: [&str; 2] = [BUILT_IN_TREES[0].input, BUILT_IN_TREES[1].input];
 /// The key-value bucket that holds NimsForest's state.
 pub const SOIL: &str = "KV_SOIL";
 /// The streams that must exist before NimsForest starts.

@@ -74,7 +74,7 @@ fn sample_argument(word: &str) -> String {
         "HEX" => "0".repeat(64),
         "{flags}" => "--leave-behind=ORDERS".to_owned(),
         "{newest_version}" | "{next_version}" => "2.15.1".to_owned(),
-        "{count}" => "2".to_owned(),
+        "{count}" | "{oldest}" => "2".to_owned(),
         "{port}" => "14222".to_owned(),
         "{option}" => "--engine-binary".to_owned(),
         "{forest}/latest" => "grove/latest".to_owned(),

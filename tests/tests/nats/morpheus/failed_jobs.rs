@@ -90,6 +90,9 @@ fn replay_and_fail_again(cli: &LocalForestCliFixture, client: &BlockingJetStream
     cli.run_ok(&["stream", "replay", "grove", "JOBS"]);
 
     assert_eq!(answer_next_job(client, AckKind::Nak(None)), 1);
+    // The server gives the job up at the next pull.
+    client.publish_numbered("JOBS", 1);
+    answer_next_job(client, AckKind::Ack);
     wait_for_failed_jobs(cli, 1);
 }
 

@@ -21,8 +21,6 @@ pub const API_KEY: &str = "sk-ant-canary";
 pub const BOT_TOKEN: &str = "123456:canary-token";
 /// The chat of the bot's owner.
 pub const OWNER_CHAT: &str = "424242";
-/// A question with this word is answered in plain text, although the prompt asks for JSON.
-pub const PLAIN_TEXT_WORD: &str = "PLAIN";
 /// A question with this word takes three seconds.
 pub const SLOW_WORD: &str = "SLOWLY";
 
@@ -39,6 +37,8 @@ pub struct ChatServicesState {
     pub replies: Vec<(String, String)>,
     /// The texts of those.
     pub alerts: Vec<String>,
+    /// The prompts that the model has received.
+    pub prompts: Vec<String>,
     model: FakeAnthropic,
 }
 
@@ -91,7 +91,8 @@ impl ChatServices {
     }
 }
 
-/// Answers the prompt of the Telegram example with `answer for CHAT`.
+/// Answers with `answer for CHAT`. If a line of the prompt is JSON, the answer is that object with this text. Otherwise
+/// it is plain text, and the prompt names the chat as `#CHAT`.
 #[expect(clippy::disallowed_methods, reason = "the delay imitates a model")]
 async fn create_message(
     State(state): State<SharedState>,
@@ -108,13 +109,16 @@ async fn create_message(
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
 
-    let mut reply: Value = prompt.lines().rev().find_map(|line| line.parse().ok()).unwrap_or(json!({}));
+    lock(&state).prompts.push(prompt.to_owned());
+    let template: Option<Value> = prompt.lines().rev().find_map(|line| line.parse().ok());
+    let named_chat = prompt.split_whitespace().find_map(|word| word.strip_prefix('#'));
+    let mut reply = template.clone().unwrap_or(json!({"chat_id": named_chat}));
     let text = format!("answer for {}", reply["chat_id"].as_str().unwrap_or_default());
     reply["text"] = text.clone().into();
 
     match lock(&state).model.answer(request["model"].as_str().unwrap_or_default(), &reply) {
         Ok(json) => {
-            let text = if prompt.contains(PLAIN_TEXT_WORD) { text } else { json };
+            let text = if template.is_some() { json } else { text };
             (StatusCode::OK, Json(json!({"type": "message", "content": [{"type": "text", "text": text}]})))
         }
         Err(body) => (StatusCode::NOT_FOUND, Json(body)),

@@ -1,4 +1,4 @@
-# Answers the messages of a Telegram bot. See docs/guides/webhooks.md.
+# A Telegram bot that answers the chats in TELEGRAM_CHATS. See docs/guides/webhooks.md.
 sources:
   # Only the path keeps others from posting messages, so replace RANDOM. NimsForest expands no variable in a path.
   telegram: { type: telegram, path: /telegram/RANDOM, publishes: river.telegram, bot_token: "${TELEGRAM_BOT_TOKEN}" }

@@ -1,15 +1,18 @@
-local questions = 0
+local admitted = {}
+for id in assert(os.getenv("TELEGRAM_CHATS"), "TELEGRAM_CHATS is not set"):gmatch("%-?%d+") do
+  admitted[id] = true
+end
 
 -- The source wraps each request, and Telegram's update is its body.
 function process(input)
   local message = input.body.message
-  local chat_id = tostring(message.chat.id)
+  local chat = tostring(message.chat.id)
+  if not admitted[chat] then
+    return nil
+  end
 
-  -- reply.lua needs this for an answer that names no chat. Scripts share nothing but the environment.
-  questions = questions + 1
-  os.setenv("LAST_QUESTION", questions .. " " .. chat_id)
-
-  -- NimsForest logs an error if a script returns no table, so a sticker or a photo gets a reply too.
-  local text = message.text or message.caption or "(a message without text)"
-  return { chat_id = chat_id, text = text }
+  -- A nim passes on nothing but the model's answer, so reply.lua takes the chat from here. The agent gives this tree its
+  -- next message only when the work for this one has ended.
+  os.setenv("CURRENT_CHAT", chat)
+  return { text = message.text or message.caption or "(a message without text)" }
 end

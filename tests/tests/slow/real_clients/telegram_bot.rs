@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use forest_tests::chat_services::{API_KEY, BOT_TOKEN, ChatServices, OWNER_CHAT, PLAIN_TEXT_WORD, SLOW_WORD};
+use forest_tests::chat_services::{API_KEY, BOT_TOKEN, ChatServices, OWNER_CHAT, SLOW_WORD};
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::cli_host::{run_command, wait_for_output};
 use forest_tests::cloud::{
@@ -33,6 +33,12 @@ use crate::common::cloud::cloud_with_backing;
 
 /// The nodes renew after half of it, so a wait for that ends before its timeout.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(200);
+
+/// The chats that the reader admits. A group's id is negative, and has more than 32 bits.
+const ADMITTED_CHATS: Range<i64> = 1..400;
+const GROUP_CHAT: i64 = -1_001_234_567_890;
+/// Its id is a part of the group's.
+const UNLISTED_CHAT: i64 = 1_234_567_890;
 
 /// A reader who has the three tokens, a zone and a clone, but neither a configuration nor a Storage Box.
 struct BotFixture {
@@ -111,6 +117,7 @@ impl BotFixture {
     /// Delivers a message to the registered webhook, as Telegram would.
     fn send_chat(&self, chat: i64, text: &str) {
         let url = self.services.state().webhook.clone().unwrap();
+        let text = format!("{text} #{chat}");
         let message = json!({"message_id": 1, "chat": {"id": chat, "type": "private"}, "text": text});
         let update = json!({"update_id": 1, "message": message});
         run_command(&mut self.shell(&format!("curl --fail --json '{update}' {url}"))).assert_exit_code(0);
@@ -165,7 +172,9 @@ fn readme_block(language: &str) -> String {
 
 /// Returns the commands of that section, with the reader's values.
 fn readme_commands() -> Vec<String> {
+    let chats: Vec<_> = ADMITTED_CHATS.chain([GROUP_CHAT]).map(|chat| chat.to_string()).collect();
     let block = readme_block("console")
+        .replace("TELEGRAM_CHATS=YOUR_CHAT", &format!("TELEGRAM_CHATS={}", chats.join(",")))
         .replace("YOUR_KEY", API_KEY)
         .replace("YOUR_TOKEN", BOT_TOKEN)
         .replace("YOUR_CHAT", OWNER_CHAT);
@@ -184,6 +193,7 @@ fn readme_leads_to_a_telegram_bot_that_answers_every_chat() {
     let bot = BotFixture::new(CERTIFICATE_LIFETIME);
     bot.follow_readme();
     every_chat_is_answered_and_counted(&bot);
+    unlisted_chat_costs_nothing_and_raises_no_alert(&bot);
     load_balancer::add_shop(&bot);
 
     // Each step finds and leaves three nodes.
@@ -216,19 +226,32 @@ fn readme_leads_to_a_telegram_bot_that_answers_every_chat() {
 }
 
 fn every_chat_is_answered_and_counted(bot: &BotFixture) {
-    // A group's id is negative, and has more than 32 bits.
-    let chats: Vec<i64> = (1..10).chain([-1_001_234_567_890]).collect();
+    let chats: Vec<i64> = (1..10).chain([GROUP_CHAT]).collect();
     for chat in &chats {
         bot.send_chat(*chat, "hello");
     }
     bot.wait_for_replies(&chats);
 
-    bot.send_chat(11, PLAIN_TEXT_WORD);
-    bot.wait_for_replies(&[11]);
+    // The model repeats this object, which names another chat.
+    bot.send_chat(11, "{\"platform\": \"telegram\", \"chat_id\": \"12\"}\n");
+    assert_eq!(bot.count_repeated_replies(11..12), 0);
 
     let status = || run_command(&mut bot.shell("morpheus status nims")).stdout;
     let counts = "11 accepted, 11 finished, 0 waiting, 0 parked";
     println!("{}", wait_for_value("`status` counts the chats", status, |text| text.contains(counts)));
+}
+
+fn unlisted_chat_costs_nothing_and_raises_no_alert(bot: &BotFixture) {
+    bot.services.state().prompts.clear();
+
+    bot.send_chat(UNLISTED_CHAT, "hello");
+    bot.send_chat(1, "hello");
+
+    bot.wait_for_replies(&[1]);
+    assert_eq!(bot.services.state().prompts.len(), 1);
+    // An alert needs a problem, and `doctor` fails for any.
+    bot.run("morpheus doctor nims");
+    assert_eq!(bot.services.state().alerts, [""; 0]);
 }
 
 fn kill_loses_no_chat_and_no_payment(bot: &BotFixture) {

@@ -57,7 +57,7 @@ pub struct ApplySpecArgs {
     /// Like --dry-run, but fail if the forest differs from the spec
     #[arg(long, conflicts_with = "dry_run")]
     pub check: bool,
-    /// Allow the removal of nodes, users, accounts, ssh keys, declared streams and protections that the spec no longer has
+    /// Allow the removal of nodes, users, accounts, ssh keys, declared streams, sources and protections that the files no longer have
     #[arg(long)]
     pub prune: bool,
     /// Keep the streams, buckets and consumers that the spec no longer declares, and stop managing them
@@ -69,6 +69,9 @@ pub struct ApplySpecArgs {
     /// Proceed even if the plan loses data or the streams cannot be read; no other option implies this
     #[arg(long)]
     pub accept_data_loss: bool,
+    /// Deploy a file of NimsForest although a later deployment has replaced that version, as after a revert
+    #[arg(long)]
+    pub accept_old_files: bool,
     /// Whether clients may lose their last address
     #[command(flatten)]
     pub clients: ClientSafetyArgs,
@@ -178,6 +181,7 @@ impl ApplyOperation<'_> {
             timeout,
             binaries,
             accept_open_webhooks: self.args.accept_exposure,
+            accept_old_files: self.args.accept_old_files,
             opens_monitoring_port: false,
             spec_source: Some(Arc::clone(&self.source)),
         }
@@ -209,10 +213,17 @@ impl ApplyOperation<'_> {
             let message = format!("forest {} differs from the spec", self.spec.name);
             let path = self.args.file.to_string_lossy();
             let file = shell_quote::quote(&path);
-            let next = if plan.summary.pruned_subjects().is_empty() {
+            let mut flags = String::new();
+            if !plan.summary.outdated_files.is_empty() {
+                flags += " --accept-old-files";
+            }
+            if !plan.summary.pruned_subjects().is_empty() {
+                flags += " --prune";
+            }
+            let next = if flags.is_empty() {
                 format!("run `morpheus apply -f {file}`, or update the file")
             } else {
-                format!("{}; otherwise run `morpheus apply -f {file} --prune`", outdated_file_advice(&plan))
+                format!("{}; otherwise run `morpheus apply -f {file}{flags}`", outdated_file_advice(&plan))
             };
             report.error = Some(CliError::new(Reason::SpecDrift, message).with_next(next));
         }

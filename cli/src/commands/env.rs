@@ -113,6 +113,8 @@ impl EngineEnvArgs {
             tasks.push(Task::PassVariables(passed));
         }
 
+        change.target.replace_secret_copies(&change.observed.document)?;
+
         let mut report = change.run().await?;
         let listing = list_variables(&change.executor.document);
         if report.has_succeeded() {

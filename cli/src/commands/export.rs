@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{Args, value_parser};
 use forest_basics::binary::{EngineKind, Sha256};
 use forest_basics::reason::Reason;
+use forest_basics::time::rfc3339;
 use forest_basics::yaml::to_yaml;
 use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::ExportDeclarations;
@@ -22,6 +23,7 @@ use crate::plan::declarations::remaining_nodes;
 use crate::plan::members;
 use crate::record::deployment;
 use crate::sanitize;
+use crate::share::earlier_files;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::{CliCommandResult, CommandResult, Ui};
 
@@ -34,6 +36,7 @@ const FILES_DIR: &str = "files";
   morpheus export grove > grove.yaml
   morpheus export grove --streams > grove.yaml
   morpheus export grove --dir grove
+  morpheus export grove --dir previous --earlier 1
   morpheus export grove --json")]
 pub struct ExportSpecArgs {
     /// Name of the forest; optional if `MORPHEUS_FOREST` is set
@@ -41,6 +44,9 @@ pub struct ExportSpecArgs {
     /// Write the spec and NimsForest's files to this new or empty directory
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
+    /// With --dir: write the files of the deployment that is this many before the current one, up to 5
+    #[arg(long, value_name = "N", requires = "dir", value_parser = value_parser!(u8).range(1..))]
+    pub earlier: Option<u8>,
     /// Declare all existing streams, buckets and durable consumers as they are now, so that `apply` adopts them
     #[arg(long)]
     pub streams: bool,
@@ -75,7 +81,12 @@ impl ExportSpecArgs {
 
         spec.engine.binary = deployment::pinned_engine_url(&observed.document);
         spec.engine.env = observed.document.engine_variables().map(|(name, _)| name.clone()).collect();
-        let files = &observed.document.engine_files;
+        let files = &match self.earlier {
+            Some(steps) => {
+                earlier_files::read(&forest.provider.registry_client().storage, &observed.document, steps)?.1
+            }
+            None => observed.document.engine_files.clone(),
+        };
         if self.dir.is_some() {
             spec.engine.files = files.iter().map(|(path, _)| Path::new(FILES_DIR).join(path)).collect();
         }
@@ -83,7 +94,7 @@ impl ExportSpecArgs {
         let text = format_spec(&spec)?;
         let output = match &self.dir {
             Some(dir) => write_export(dir, spec.name.as_str(), &text, files)?,
-            None => text + &list_as_comments(spec.name.as_str(), files),
+            None => text + &list_as_comments(&observed.document),
         };
         Ok(CliCommandResult::new(&spec, output.trim_end()).verbatim())
     }
@@ -131,14 +142,21 @@ fn write_export(dir: &Path, forest: &str, spec: &str, files: &EngineFiles) -> Re
     Ok(format!("exported forest {forest} to {}", spec_path.display()))
 }
 
-/// Returns YAML comments with the digest and the path of each file.
-fn list_as_comments(forest: &str, files: &EngineFiles) -> String {
+/// Returns YAML comments with the digest and the path of each file, and with the earlier deployments.
+fn list_as_comments(document: &ForestDocument) -> String {
+    let ForestDocument { forest, engine_files: files, file_history, .. } = document;
     if files.is_empty() {
         return String::new();
     }
     let mut lines =
         vec![format!("# The forest keeps these files, which `morpheus export {forest} --dir DIR` writes:")];
     lines.extend(files.iter().map(|(path, text)| format!("#   {}  {path}", Sha256::digest(text))));
+    for (number, earlier) in (1..).zip(&file_history.deployments) {
+        lines.push(format!(
+            "# With --earlier {number}, it writes those that ran until {}.",
+            rfc3339(earlier.replaced_at)
+        ));
+    }
     lines.join("\n")
 }
 

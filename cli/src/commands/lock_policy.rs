@@ -35,6 +35,7 @@ impl Command {
             Self::Node(NodeCommand::Stop(args)) => unless(args.safety.dry_run, "node stop"),
             Self::Node(NodeCommand::Start(args)) => unless(args.safety.dry_run, "node start"),
             Self::Node(NodeCommand::Replace(args)) => unless(args.options.safety.dry_run, "node replace"),
+            Self::Rollback(args) => unless(args.dry_run, "rollback"),
             Self::Upgrade(args) => unless(args.safety.dry_run, "upgrade"),
             Self::Auth(AuthCommand::Rotate(args)) => unless(args.dry_run, "auth rotate"),
             Self::Env(args) => unless(args.only_lists() || args.dry_run, "env"),

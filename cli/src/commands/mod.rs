@@ -33,6 +33,7 @@ mod replace;
 mod replay;
 mod restart;
 mod revoke;
+mod rollback;
 mod rotate;
 pub mod schema;
 mod shrink;
@@ -133,6 +134,8 @@ pub enum Command {
     Shrink(shrink::ShrinkForestArgs),
     /// Upgrade forest-agent or nats-server, one node at a time
     Upgrade(upgrade::UpgradeArgs),
+    /// Return to NimsForest's previous files
+    Rollback(rollback::RollbackArgs),
     /// Start, stop, restart, repair, replace or promote nodes
     #[command(subcommand)]
     Node(nested::NodeCommand),
@@ -204,6 +207,7 @@ async fn dispatch(command: Command, cx: &CliCommandContext<'_>) -> CommandResult
             Err(CliError::usage(message))
         }
         Command::Upgrade(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
+        Command::Rollback(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Env(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Shrink(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,
         Command::Teardown(args) => cx.with_forest(&args.forest, Manage, |forest| args.run(forest, cx)).await,

@@ -21,6 +21,12 @@ impl SpecSource {
         &self.path
     }
 
+    /// Returns the directory of the file, or `None` if the spec has come from standard input or a pipe.
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
+        let path = std::path::absolute(&self.path).ok().filter(|path| path.is_file())?;
+        path.parent().map(Path::to_owned)
+    }
+
     /// Returns whether the file has the dotted `key`.
     pub(crate) fn has_key(&self, key: &str) -> bool {
         self.root.find(key).is_some()

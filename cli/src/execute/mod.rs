@@ -25,6 +25,7 @@ mod client_addresses;
 mod commit;
 mod data_guard;
 mod delivery;
+mod file_history;
 mod load_balancer;
 pub(crate) mod logins;
 mod monitoring_access;
@@ -76,6 +77,7 @@ use crate::binaries::set::NodeBinarySet;
 use crate::clients::ingress::refresh_client_contexts;
 use crate::config::SpecSource;
 use crate::error::CliError;
+use crate::execute::file_history::ReplacedFiles;
 use crate::execute::start_nodes::OrderWithdrawal;
 use crate::execute::task::TaskResults;
 use crate::machines::MachineOrder;
@@ -107,6 +109,9 @@ pub(crate) struct ExecutionOptions {
     /// Whether the plan may open a webhook to everyone without a secret or a random path.
     #[arg(skip)]
     pub(crate) accept_open_webhooks: bool,
+    /// Whether the plan may deploy a file that a later deployment has replaced.
+    #[arg(skip)]
+    pub(crate) accept_old_files: bool,
     /// Whether a new forest opens its monitoring port to this machine.
     #[arg(skip)]
     pub(crate) opens_monitoring_port: bool,
@@ -340,7 +345,14 @@ impl<'a> Executor<'a> {
 
         acknowledge::acknowledge_losses_of(self, &accepted_losses).await?;
         if operation.is_recorded() {
-            self.sign(|document| journal::complete_operation(document, operation)).await?;
+            let replaced_files = ReplacedFiles::store(self, operation);
+            let complete = |document: &mut ForestDocument| {
+                journal::complete_operation(document, operation);
+                if let Some(replaced) = &replaced_files {
+                    replaced.record_in(document);
+                }
+            };
+            self.sign(complete).await?;
         }
 
         match operation {

@@ -21,6 +21,7 @@ use crate::machines::ssh::signed_addresses;
 use crate::observe::members::{Absence, MemberGap, MemberWait};
 use crate::observe::signed_document::SilentAgents;
 use crate::plan::ShareMove;
+use crate::share::earlier_files;
 use crate::ui::progress::ProgressReporter;
 
 /// Maximum wait for the members to reach the new host. That normally takes a second.
@@ -81,6 +82,7 @@ pub(super) async fn sign_move(
     let id = &executor.document.forest.clone();
     progress.set_status("share", "asking the members");
     let copies = share.copies(id);
+    let earlier_deployments = earlier_files::read_all(&share.storage, &executor.document);
     let reading = executor.forest.read_document(SilentAgents::AskMachines).await?;
     // A proposal that cannot succeed would only take the share from those who store it.
     reading.require_majority(&executor.excused)?;
@@ -117,6 +119,12 @@ pub(super) async fn sign_move(
         executor.document.admitted_nodes().filter(|node| reading.has_answer_from(node)).cloned().collect();
     executor.forest.deliver_document(&members).await;
     executor.cx.lock.acquire(share, id).await?;
+    for (path, content) in earlier_deployments {
+        if let Err(error) = share.storage.backend().write_new(&path, &content) {
+            let cause = CliError::from(error).message;
+            executor.cx.ui.print_warning(&format!("an earlier deployment is no longer kept: {cause}"));
+        }
+    }
     progress.finish("share", &to.map_or("waiting for a node".to_owned(), |host| format!("kept by {host}")));
     Ok(members)
 }

@@ -3,12 +3,14 @@
 //! The signed document delivers them to all nodes, and every later start uses them. Only the active node therefore takes
 //! a turn, and the standby servers of the others keep running.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use forest_basics::binary::Sha256;
 use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
+use forest_basics::redact::Redactor;
 use forest_core::health::{GateState, NimsforestRole};
+use forest_core::nimsforest::diff::{diff_config, diff_text, secrets_in_config};
 use forest_core::signed_document::{EngineVariable, ForestDocument};
 use forest_core::spec::engine_files::EngineFiles;
 
@@ -120,6 +122,35 @@ pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec
         changes.push(PlannedChange { requires_prune: false, ..removal });
     }
     changes
+}
+
+/// Returns the changed lines of each of the `shown` files that has changed, by path.
+pub(crate) fn diff_files(
+    before: &ForestDocument,
+    after: &ForestDocument,
+    shown: &BTreeSet<String>,
+) -> BTreeMap<String, Vec<String>> {
+    let redactor = Redactor::default();
+    for document in [before, after] {
+        redactor.add_secrets(&document.secret_values());
+        redactor.add_secrets(&secrets_in_config(document.engine_files.forest_yaml_text()));
+    }
+
+    let mut diffs = BTreeMap::new();
+    for (path, text) in after.engine_files.iter().filter(|(path, _)| shown.contains(*path)) {
+        let Some(old) = before.engine_files.get(path).filter(|old| *old != text) else { continue };
+        let lines = if after.engine_files.forest_yaml() == Some(path) {
+            diff_config(old, text, &redactor)
+        } else {
+            Some(diff_text(old, text, &redactor))
+        };
+        let Some(mut lines) = lines else { continue };
+        if lines.is_empty() {
+            lines.push("only comments or the layout".to_owned());
+        }
+        diffs.insert(path.to_owned(), lines);
+    }
+    diffs
 }
 
 /// Returns a warning if forest.yaml refers to variables that the forest lacks. NimsForest takes them as empty, and then

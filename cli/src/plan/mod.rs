@@ -19,6 +19,7 @@ pub(crate) mod defaults;
 mod encryption;
 pub(crate) mod engine_files;
 pub(crate) mod first_declarations;
+mod forest_yaml;
 pub(crate) mod journal;
 pub(crate) mod limits;
 mod load_balancer;
@@ -35,6 +36,7 @@ mod ports;
 mod repair;
 pub(crate) mod rescue;
 pub(crate) mod roll;
+pub(crate) mod secret_copies;
 mod server_config;
 pub(crate) mod settings;
 pub(crate) mod share;
@@ -135,6 +137,7 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.check_majority()?;
 
     planner.encrypt_routes()?;
+    planner.check_engine_files()?;
     planner.check_webhooks()?;
     planner.warn_of_missing_model();
     planner.warn_of_old_leaf_nodes();

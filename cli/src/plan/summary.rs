@@ -58,7 +58,7 @@ pub(crate) enum ChangeAction {
 pub(crate) struct PlannedChange {
     pub(crate) action: ChangeAction,
     /// The ID of the forest or a node, a dotted key of the spec, a variable as `${NAME}`, the path of a file,
-    /// `ssh key`, or the servers that reload or restart.
+    /// `source NAME`, `ssh key`, or the servers that reload or restart.
     pub(crate) subject: String,
     /// An explanation for people, which may change in any release.
     pub(crate) detail: String,
@@ -81,6 +81,8 @@ pub(crate) enum ChangeTopic {
     User,
     /// A stream, a bucket or a consumer that is added or removed. The effects on streams name every removal that loses data.
     Declaration,
+    /// A source of forest.yaml.
+    Source,
     /// A key of the spec with a plain value.
     Setting,
     /// Anything else, which always gets its own row.
@@ -191,6 +193,12 @@ pub(crate) struct PlanSummary {
     /// The sources of forest.yaml that the plan opens to everyone without a secret or a random path.
     #[serde(skip)]
     pub(crate) opened_webhooks: Vec<String>,
+    /// The paths of NimsForest's files that the plan replaces with those of an earlier deployment.
+    #[serde(skip)]
+    pub(crate) outdated_files: Vec<String>,
+    /// The changed lines of NimsForest's files, by path. Only a terminal gets them.
+    #[serde(skip)]
+    pub(crate) diffs: BTreeMap<String, Vec<String>>,
     /// The restore that would spare the plan from creating a missing stream empty.
     #[serde(skip)]
     pub(crate) restore_step: Option<String>,
@@ -265,7 +273,7 @@ impl PlanSummary {
             lines.push(render_changes(overview.other_changes()));
         } else {
             lines.push(format!("plan for forest {forest}:"));
-            lines.push(render_changes(&self.changes));
+            lines.push(self.render_changes_with_diffs());
             lines.extend(price);
         }
 
@@ -282,6 +290,22 @@ impl PlanSummary {
             lines.extend(self.routine_notes.iter().map(Text::note));
         }
         lines.push(self.remarks());
+        lines
+    }
+
+    fn render_changes_with_diffs(&self) -> Text {
+        let mut changes = self.changes.clone();
+        for change in changes.iter_mut().filter(|change| self.diffs.contains_key(&change.subject)) {
+            "see below".clone_into(&mut change.detail);
+        }
+
+        let mut lines = render_changes(&changes);
+        for (path, diff) in &self.diffs {
+            lines.push_paragraph(Text::verbatim(format!("{path}:\n  {}", diff.join("\n  "))));
+        }
+        if !self.diffs.is_empty() {
+            lines.push(Text::verbatim(""));
+        }
         lines
     }
 

@@ -32,6 +32,8 @@ pub(crate) struct Target {
     pub(crate) needs_share: bool,
     /// Whether the operator has chosen NimsForest's files, variables or ports, and can therefore be asked to correct them.
     pub(crate) edits_webhooks: bool,
+    /// Whether the files are those of an earlier deployment, which the operator cannot correct first.
+    pub(crate) returns_to_earlier_files: bool,
     /// The keys of the protections that the operator has set earlier, and that the target gives up.
     pub(super) dropped_protections: Vec<String>,
     pub(super) upgrade: Option<BinaryUpgrade>,
@@ -62,6 +64,7 @@ impl Target {
             resolves_fork: false,
             needs_share: false,
             edits_webhooks: false,
+            returns_to_earlier_files: false,
             dropped_protections: Vec::new(),
             upgrade: None,
             file_deployment: None,

@@ -5,6 +5,9 @@
 mod engine_files;
 mod variables;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
 use forest_basics::secret::Secret;
 use forest_core::spec::engine_files::EngineFiles;
 use serde::{Deserialize, Serialize};
@@ -53,6 +56,8 @@ pub struct EngineEnvAndFiles {
     pub values: Vec<(String, Secret)>,
     /// NimsForest's files.
     pub files: EngineFiles,
+    /// The place on this machine from which each of them was read.
+    pub origins: BTreeMap<String, PathBuf>,
 }
 
 impl EngineEnvAndFiles {
@@ -62,10 +67,46 @@ impl EngineEnvAndFiles {
     /// Returns a [`CliError`] that names the missing or invalid input.
     pub fn read(args: &args::EngineEnvAndFileArgs, guard: UploadGuard<'_>) -> Result<Self, CliError> {
         let values = read_variables(&args.env, args.env_file.as_deref(), guard)?;
-        let files = read_engine_files(&args.files)?;
+        let (files, origins) = read_engine_files(&args.files)?;
         for (path, text) in files.iter() {
             guard.check_file(path, text.as_bytes())?;
         }
-        Ok(Self { values, files })
+        Ok(Self { values, files, origins })
+    }
+
+    /// Returns the paths of the files that were read from regular files below `dir`, wherever links lead.
+    pub(crate) fn files_below(&self, dir: &Path) -> BTreeSet<String> {
+        let Ok(dir) = dir.canonicalize() else { return BTreeSet::new() };
+        let is_below = |origin: &Path| {
+            let is_regular = origin.symlink_metadata().is_ok_and(|metadata| metadata.is_file());
+            is_regular && origin.canonicalize().is_ok_and(|origin| origin.starts_with(&dir))
+        };
+        self.origins.iter().filter(|(_, origin)| is_below(origin)).map(|(path, _)| path.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn neither_a_link_nor_a_parent_directory_brings_a_file_below_the_spec() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("app");
+        fs::create_dir(&dir).unwrap();
+        fs::write(root.path().join("private"), "canary").unwrap();
+        symlink("../private", dir.join("link")).unwrap();
+        symlink("..", dir.join("up")).unwrap();
+        let text = "trees: { a: { script: ../private }, b: { script: link }, c: { script: up/private } }";
+        fs::write(dir.join("forest.yaml"), text).unwrap();
+
+        let (files, origins) = read_engine_files(&[dir.join("forest.yaml")]).unwrap();
+        let inputs = EngineEnvAndFiles { values: Vec::new(), files, origins };
+
+        assert_eq!(inputs.origins.len(), 4);
+        assert_eq!(Vec::from_iter(inputs.files_below(&dir)), ["app/forest.yaml"]);
     }
 }

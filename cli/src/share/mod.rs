@@ -5,6 +5,7 @@
 //! change a forest, and [`bucket`] opens the storage of backups that are kept outside the share.
 
 pub mod bucket;
+pub(crate) mod earlier_files;
 pub(crate) mod new_signer;
 pub mod operation_lock;
 pub mod registry_client;

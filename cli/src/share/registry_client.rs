@@ -24,7 +24,7 @@ use forest_basics::id::ForestId;
 use forest_core::cluster_record::{self, ClusterRecordFile};
 use forest_core::registry::Registry;
 use forest_core::rpc::ShareCopies;
-use forest_core::signed_document::{self, RECORD_DIR};
+use forest_core::signed_document::{self, EarlierDeployment, RECORD_DIR};
 use forest_shared_file::backend::ignore_not_found;
 use forest_shared_file::{
     FileReadError, FileUpdateOptions, RegistryTimeouts, SharedFile, SystemClock, read, repair_from_last_good,
@@ -129,7 +129,7 @@ impl RegistryClient {
         Ok(())
     }
 
-    /// Deletes the cluster record and the signed document of `forest`, including all copies. Missing files are not an
+    /// Deletes the cluster record, the signed document and the earlier deployments of `forest`, with all copies. Missing files are not an
     /// error.
     ///
     /// # Errors
@@ -150,6 +150,7 @@ impl RegistryClient {
             let names = shared_files.iter().flat_map(|files| [&files.file, &files.last_good]);
             let mut suffixes = names.filter_map(|name| path.strip_prefix(name.as_str()));
             suffixes.any(|suffix| suffix.is_empty() || suffix.starts_with(".corrupt-"))
+                || path.starts_with(&EarlierDeployment::path_prefix(forest))
         };
         for path in paths.filter(belongs_to_forest) {
             ignore_not_found(self.storage.backend.remove(&path))?;

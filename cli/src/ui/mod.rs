@@ -297,6 +297,11 @@ impl Ui {
         Err(CliError::new(Reason::ConfirmationNeeded, "not confirmed: nothing was changed"))
     }
 
+    /// Returns whether all output is text on a terminal.
+    pub(crate) fn is_on_terminal(&self) -> bool {
+        !self.is_machine_readable() && self.stderr_is_terminal && io::stdout().is_terminal()
+    }
+
     /// Returns whether prompts are allowed: the session is interactive and `--yes` was not given.
     pub fn can_prompt(&self) -> bool {
         !self.assume_yes

@@ -21,6 +21,7 @@ mod admission;
 mod backup;
 mod dropped_secrets;
 mod engine_variable;
+mod file_history;
 mod load_balancer;
 mod membership;
 mod operation;
@@ -60,6 +61,7 @@ use crate::spec::{ForestSpec, NotifyUrls};
 pub use acknowledgements::AcknowledgedLoss;
 pub use admission::{AdmissionError, FormerMember};
 pub use engine_variable::EngineVariable;
+pub use file_history::{EarlierDeployment, FileHistory};
 pub use load_balancer::{BalancerCheck, LOAD_BALANCER_SECTION, SignedLoadBalancer};
 pub use membership::{ForestLifecycleStatus, Member, MemberState, Membership};
 pub use operation::{ClosedPorts, OperationOutcome, OperationRecord, UnfinishedRestore};
@@ -173,6 +175,8 @@ pub struct ForestDocument {
     pub env: BTreeMap<String, EngineVariable>,
     /// The files with which NimsForest starts.
     pub engine_files: EngineFiles,
+    /// The files with which it has started before.
+    pub file_history: FileHistory,
     /// The names of the secrets that the forest no longer has, each with the number of the first node that never had it.
     pub dropped_secrets: BTreeMap<String, u64>,
     /// What morpheus has deployed, by section: for example the digests of the binaries and the SSH inventory. morpheus
@@ -216,6 +220,7 @@ impl ForestDocument {
             notify_variables: BTreeMap::new(),
             env: BTreeMap::new(),
             engine_files: EngineFiles::default(),
+            file_history: FileHistory::default(),
             server_rollout: ServerConfigRollout::default(),
             dropped_secrets: BTreeMap::new(),
             deployment: BTreeMap::new(),
@@ -340,8 +345,10 @@ impl ForestDocument {
             ("dropped_secrets", json!(self.dropped_secrets)),
         ];
 
+        let has_history = self.file_history != FileHistory::default();
         known
             .into_iter()
+            .chain(has_history.then(|| ("file_history", json!(self.file_history))))
             .chain(self.requires_tunnel.then_some(("requires_tunnel", json!(true))))
             .map(|(key, value)| (key.to_owned(), value))
             .chain(self.unknown_keys.clone())
@@ -395,6 +402,7 @@ impl ForestDocument {
             notify_variables: parse_variables(&take("notify_variables").unwrap_or(json!({})))?,
             env: parse_variables(&take("env")?)?,
             engine_files: serde_json::from_value(take("engine_files").unwrap_or(json!({}))).ok()?,
+            file_history: serde_json::from_value(take("file_history").unwrap_or(json!({}))).ok()?,
             dropped_secrets: serde_json::from_value(take("dropped_secrets").unwrap_or(json!({}))).ok()?,
             unknown_keys: json,
             is_sealed: false,

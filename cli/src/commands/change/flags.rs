@@ -11,6 +11,7 @@ use super::ChangeSource;
 use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::observe::state::ObservedForest;
+use crate::plan::summary::ChangeTopic;
 use crate::plan::{NodeRemoval, Operation, Plan};
 
 /// What the command line allows.
@@ -49,7 +50,7 @@ impl GivenFlags<'_> {
         }
         let names: Vec<_> = missing.iter().map(|flag| flag.name).collect();
         let mut next = format!("if you accept the plan, run the command again with {}", names.join(" "));
-        if self.approve_pruning(plan).is_err() {
+        if self.approve_pruning(plan).is_err() || self.approve_old_files(plan).is_err() {
             next = format!("{}; {next}", outdated_file_advice(plan));
         }
         Err(error.with_next(next))
@@ -71,6 +72,9 @@ impl GivenFlags<'_> {
         let mut missing = Vec::new();
         let mut add = |name, cause, refusal| missing.push(MissingFlag { name, cause, refusal });
 
+        if let Err(refusal) = self.approve_old_files(plan) {
+            add("--accept-old-files", "it undoes a later deployment", Some(refusal));
+        }
         if let Err(refusal) = self.approve_pruning(plan) {
             add("--prune", "it removes what the file does not have", Some(refusal));
         }
@@ -97,6 +101,23 @@ impl GivenFlags<'_> {
             add("--yes", "morpheus cannot ask for confirmation", None);
         }
         missing
+    }
+
+    fn approve_old_files(&self, plan: &Plan) -> Result<(), CliError> {
+        let outdated = &plan.summary.outdated_files;
+        if outdated.is_empty() || self.options.accept_old_files {
+            return Ok(());
+        }
+
+        let message = format!(
+            "a later deployment has replaced your version of {}; nothing was changed",
+            format_name_list(outdated)
+        );
+        let next = format!(
+            "{}; to deploy the old version anyway, as after a revert, add --accept-old-files",
+            outdated_file_advice(plan)
+        );
+        Err(CliError::new(Reason::ConfirmationNeeded, message).with_next(next))
     }
 
     fn approve_pruning(&self, plan: &Plan) -> Result<(), CliError> {
@@ -145,9 +166,16 @@ impl GivenFlags<'_> {
     }
 }
 
-/// Returns the advice that precedes `--prune`, which would remove what other commands have added to the forest.
+/// Returns the advice that precedes `--prune` or `--accept-old-files`, which would undo what other commands have done.
 pub(crate) fn outdated_file_advice(plan: &Plan) -> String {
-    format!("if the file is outdated, copy the missing keys from `morpheus export {}`", plan.document.forest)
+    let forest = &plan.document.forest;
+    let removes_source = plan.summary.changes.iter().any(|change| change.topic == ChangeTopic::Source);
+    if removes_source || !plan.summary.outdated_files.is_empty() {
+        return format!(
+            "if your files are outdated, get the current ones with `morpheus export {forest} --dir DIR`"
+        );
+    }
+    format!("if the file is outdated, copy the missing keys from `morpheus export {forest}`")
 }
 
 fn removals(plan: &Plan) -> impl Iterator<Item = &NodeRemoval> {

@@ -1,5 +1,7 @@
 //! Reads the engine's variables and files on this machine, and makes them the target.
 
+use std::collections::BTreeSet;
+
 use forest_basics::binary::EngineKind;
 use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;
@@ -79,8 +81,23 @@ impl Change<'_> {
         }
 
         let args = EngineEnvAndFileArgs { env, env_file: None, files: engine.files.clone() };
-        self.target.set_engine_files(EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?);
+        let inputs = EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?;
+        // A spec can name any file on this machine.
+        let dir = self.executor.options.spec_source.as_ref().and_then(|source| source.directory());
+        let shown = dir.map(|dir| inputs.files_below(&dir)).unwrap_or_default();
+        self.target.set_engine_files(inputs);
+        self.show_diffs(&shown);
         Ok(())
+    }
+
+    /// Adds the changed lines of the `shown` files to the plan, unless others may read the output.
+    pub(crate) fn show_diffs(&mut self, shown: &BTreeSet<String>) {
+        let cx = self.executor.cx;
+        // Some CI services run their jobs in a terminal, and keep its output.
+        if cx.ui.is_on_terminal() && cx.env.get("CI").is_none() {
+            self.target.summary.diffs =
+                engine_files::diff_files(&self.observed.document, &self.target.document, shown);
+        }
     }
 
     /// Warns about each of the variables `names` that has another value on this machine. The operator may have corrected

@@ -9,6 +9,7 @@ use crate::clients::passwords;
 use crate::clients::supplied_certificate::{is_publicly_trusted, load_supplied_certificate};
 use crate::commands::change::Change;
 use crate::error::CliError;
+use crate::plan::secret_copies::require_same_token;
 use crate::plan::summary::PlannedChange;
 
 impl Change<'_> {
@@ -91,6 +92,7 @@ impl Change<'_> {
         for name in spec.notify.variables() {
             match self.executor.cx.upload_guard().read_variable(name)? {
                 Some(url) if NotifySpec::origin_of(url.expose()).is_some() => {
+                    require_same_token(&self.observed.document, name, &url)?;
                     if notify_variables.insert(name.to_owned(), url.clone()) != Some(url) {
                         summary.changes.push(PlannedChange::upload(name));
                     }

@@ -13,10 +13,13 @@ use super::MAX_FILE_BYTES;
 use crate::error::CliError;
 
 /// Reads NimsForest's configuration files, including those that forest.yaml refers to. Their paths are recorded below a
-/// common directory, so that each keeps its position relative to forest.yaml, which is how NimsForest finds it.
-pub(super) fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliError> {
+/// common directory, so that each keeps its position relative to forest.yaml, which is how NimsForest finds it. The
+/// map has the place from which each was read.
+pub(super) fn read_engine_files(
+    paths: &[PathBuf],
+) -> Result<(EngineFiles, BTreeMap<String, PathBuf>), CliError> {
     if paths.is_empty() {
-        return Ok(EngineFiles::default());
+        return Ok((EngineFiles::default(), BTreeMap::new()));
     }
 
     let mut files: Vec<(PathBuf, String)> = Vec::new();
@@ -44,14 +47,17 @@ pub(super) fn read_engine_files(paths: &[PathBuf]) -> Result<EngineFiles, CliErr
 
     let base = common_directory(&forest_yaml, &references, &files);
     let mut engine_files = BTreeMap::new();
-    for (path, text) in files {
-        let relative_path = path.strip_prefix(&base).ok().and_then(Path::to_str);
+    let mut origins = BTreeMap::new();
+    for (origin, text) in files {
+        let relative_path = origin.strip_prefix(&base).ok().and_then(Path::to_str);
         let path = relative_path
-            .ok_or_else(|| CliError::usage(format!("the path {} is not valid UTF-8", path.display())))?
+            .ok_or_else(|| CliError::usage(format!("the path {} is not valid UTF-8", origin.display())))?
             .to_owned();
-        engine_files.insert(path, text);
+        engine_files.insert(path.clone(), text);
+        origins.insert(path, origin);
     }
-    EngineFiles::try_from(engine_files).map_err(|err| CliError::usage(err.to_string()))
+    let engine_files = EngineFiles::try_from(engine_files).map_err(|err| CliError::usage(err.to_string()))?;
+    Ok((engine_files, origins))
 }
 
 /// Returns the lowest directory that contains all `files`, and above which none of the `references` climbs with `..`.
@@ -108,7 +114,7 @@ mod tests {
     use super::*;
 
     fn stored_paths(paths: &[PathBuf]) -> Vec<String> {
-        read_engine_files(paths).unwrap().iter().map(|(path, _)| path.to_owned()).collect()
+        read_engine_files(paths).unwrap().0.iter().map(|(path, _)| path.to_owned()).collect()
     }
 
     #[test]
@@ -146,6 +152,6 @@ mod tests {
         assert_eq!(stored_paths(&[script.clone(), yaml.clone()]), ["forest.yaml", "scripts/a.lua"]);
         assert!(read_engine_files(&[script]).unwrap_err().message.contains("forest.yaml"));
         assert_eq!(stored_paths(&[yaml, path_of("other")]), ["conf/forest.yaml", "other"]);
-        assert!(read_engine_files(&[]).unwrap().is_empty());
+        assert!(read_engine_files(&[]).unwrap().0.is_empty());
     }
 }

@@ -61,6 +61,13 @@ pub fn seal_to_nodes<'a>(bytes: &[u8], nodes: impl Iterator<Item = &'a NodePubli
     seal_bytes(bytes, &public_keys, &[])
 }
 
+/// Returns a new key as a line of an age identity file, and a binary age file that only it can read.
+pub(crate) fn seal_to_new_key(bytes: &[u8]) -> Option<(Secret, Vec<u8>)> {
+    let key = identity_of(&rand::random())?;
+    let recipient = key.expose().parse::<x25519::Identity>().ok()?.to_public();
+    Some((key, seal_bytes(bytes, &[], &[recipient.to_string()])?))
+}
+
 fn seal_bytes(bytes: &[u8], public_keys: &[[u8; 32]], age_keys: &[String]) -> Option<Vec<u8>> {
     let converted = public_keys.iter().copied().map(recipient_of);
     let recipients: Vec<_> =

@@ -150,7 +150,13 @@ impl ForestYaml {
     /// Returns `None` if `text` does not parse. NimsForest may still be able to use it, because it has another YAML parser.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        serde_saphyr::from_str::<Option<Self>>(text).ok().map(Option::unwrap_or_default)
+        Self::parse_or_locate_error(text).ok()
+    }
+
+    /// Fails with only the line of the error, because the parser's message can quote a secret.
+    pub(super) fn parse_or_locate_error(text: &str) -> Result<Self, Option<u64>> {
+        let parsed = serde_saphyr::from_str::<Option<Self>>(text);
+        parsed.map(Option::unwrap_or_default).map_err(|err| err.location().map(|location| location.line()))
     }
 
     /// Returns the sources with their names.

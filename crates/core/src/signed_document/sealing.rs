@@ -15,7 +15,7 @@ use forest_basics::secret::Secret;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{ForestDocument, ServerConfigRollout, TrustedDocument, canonical_json};
+use super::{FileHistory, ForestDocument, ServerConfigRollout, TrustedDocument, canonical_json};
 use crate::keys::seal::{self, UnsealingKey};
 use crate::keys::{NodePublicKey, OperatorKey, OperatorPublicKey};
 use crate::spec::engine_files::EngineFiles;
@@ -34,7 +34,7 @@ struct Envelope {
 
 impl ForestDocument {
     /// Returns whether the secrets are missing, because no key has unsealed them. They are the variables, the server
-    /// options, NimsForest's files, the supplied certificate's key, the ACME account key, the hashes of passwords, the credentials of the
+    /// options, NimsForest's files and their history, the supplied certificate's key, the ACME account key, the hashes of passwords, the credentials of the
     /// backups' bucket, the URLs for notifications, and the operation records, which can quote any of those.
     #[must_use]
     pub fn is_sealed(&self) -> bool {
@@ -59,6 +59,7 @@ impl ForestDocument {
         public.spec.server = ServerOptions::default();
         public.server_rollout = ServerConfigRollout::default();
         public.engine_files = EngineFiles::default();
+        public.file_history = FileHistory::default();
 
         if let Some(certificate) = &mut public.supplied_certificate {
             certificate.key = "".into();

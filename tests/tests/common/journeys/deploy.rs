@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
+use std::process::Command;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -10,7 +11,9 @@ use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::error::next_step;
 use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil, shop};
+use forest_tests::terminal::PtySession;
 use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::webhook::{SECRET_PATH, WebhookReceiver};
 use forest_tests::{http, nats, nimsforest};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
@@ -29,6 +32,7 @@ const ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [app/config/forest
 const USER_KEYS: &str = "users: { probe: { unrestricted: true } }";
 const BROKEN_SCRIPT: &str = "function process(input\n";
 const WEBHOOK_SOURCE: &str = "sources: { shop: { type: http_webhook, path: /shop/5c0e7a1d93b84f26a7d1c3e90b5f8a42, publishes: river.shop } }\n";
+const TIMER_SOURCE: &str = "sources: { clock: { type: ceremony, interval: 1h, publishes: river.orders } }\n";
 /// Its path, which is random, because the source has no secret.
 const WEBHOOK_PATH: &str = "/shop/5c0e7a1d93b84f26a7d1c3e90b5f8a42";
 /// The port on which the agent takes webhooks by default.
@@ -58,8 +62,10 @@ pub(super) fn deployments_lose_no_payment(journey: &mut Journey) {
     assert_rolled_back(deploy(forest, BROKEN_SCRIPT), "failed to create tree orders");
     assert_eq!(running_version(forest), 2);
 
+    assert_refused_as_outdated(forest, &script(1));
+    forest.run_ok("rollback grove --timeout 5m");
     forest.run_ok(&format!("node promote grove {}", last_standby(forest).id));
-    assert_eq!(running_version(forest), 2);
+    assert_eq!(running_version(forest), 1);
     assert_all_payments_finish(forest, publisher);
 }
 
@@ -142,6 +148,93 @@ fn assert_taken_webhook_port_is_rolled_back(forest: &JourneyForest) {
 
     assert_rolled_back(forest.apply(ENGINE_KEYS), "address already in use");
     assert_eq!(running_version(forest), version);
+}
+
+/// Each device is a directory of files. The third has neither files nor any state of morpheus.
+pub(super) fn outdated_device_is_refused_and_a_third_one_rolls_back(journey: &mut Journey) {
+    let forest = &journey.forest;
+    deploy(forest, &script(21)).assert_exit_code(0);
+    forest.run_ok("export grove --dir phone");
+    let phone_script = forest.home().join("phone/files").join(SCRIPT_PATH);
+    fs::write(&phone_script, script(22)).unwrap();
+    let phone_config = forest.home().join("phone/files").join(FOREST_YAML_PATH);
+    fs::write(phone_config, [TIMER_SOURCE, FOREST_YAML].concat()).unwrap();
+    forest.run_ok("apply -f phone/grove.yaml --timeout 5m");
+
+    assert_refused_as_outdated(forest, &script(21));
+    write_file(forest, FOREST_YAML_PATH, &format!("# A fresh checkout.\n{FOREST_YAML}"));
+    write_file(forest, SCRIPT_PATH, &script(23));
+    let error = run_command(&mut apply_command(forest)).assert_exit_code(1).json()["error"].take();
+    assert!(error["message"].as_str().unwrap().contains("source clock requires --prune"), "{error}");
+    assert_eq!(running_version(forest), 22);
+
+    let state = Some(".local/state").filter(|_| forest.is_remote());
+    for dir in ["app", "phone"].into_iter().chain(state) {
+        fs::remove_dir_all(forest.home().join(dir)).unwrap();
+    }
+    forest.run_ok("rollback grove --timeout 5m");
+    assert_eq!(running_version(forest), 21);
+
+    forest.run_ok("export grove --dir phone --earlier 1");
+    assert_eq!(fs::read_to_string(phone_script).unwrap(), script(22));
+    forest.run("rollback grove --earlier 6").assert_exit_code(2);
+}
+
+/// The forest must be local, so that the test can run morpheus on a terminal.
+pub(super) fn dry_run_names_typing_errors_and_shows_the_change(journey: &mut Journey) {
+    let forest = &journey.forest;
+    deploy(forest, &script(31)).assert_exit_code(0);
+    let bot = include_str!("../../../../examples/webhook/telegram/forest.yaml");
+    for name in ["telegram.lua", "reply.lua", "chat.md"] {
+        write_file(forest, &format!("config/{name}"), "");
+    }
+    for (right, wrong, nearest) in [
+        ("subscribes: song.incoming", "subscribes: song.incomming", "song.incoming"),
+        ("songbirds:", "songbird:", "songbirds"),
+        ("watches: river.telegram", "watches: river.telegam", "river.telegram"),
+    ] {
+        write_file(forest, FOREST_YAML_PATH, &bot.replace(right, wrong));
+        let report = run_command(apply_command(forest).arg("--dry-run")).json().to_string();
+        assert!(report.contains(&format!("did you mean {nearest}?")), "{report}");
+    }
+
+    write_file(forest, FOREST_YAML_PATH, &[WEBHOOK_SOURCE, FOREST_YAML].concat());
+    write_file(forest, SCRIPT_PATH, &script(32));
+    let dry_run = || {
+        let mut command = forest.local().raw_command(&["apply", "-f", "spec.yaml", "--dry-run"]);
+        command.current_dir(forest.home()).env_remove("CI");
+        command
+    };
+    let (_, on_terminal) = PtySession::start(&mut dry_run()).wait_with_output();
+    println!("{on_terminal}");
+    assert!(on_terminal.contains("+  input.version = 32") && on_terminal.contains("+sources.shop.path: ***"));
+    assert!(!on_terminal.contains(WEBHOOK_PATH));
+    assert!(!run_command(&mut dry_run()).assert_exit_code(0).stdout.contains("input.version"));
+}
+
+/// The forest must be local, so that its nodes reach the receiver.
+pub(super) fn replaced_token_reaches_the_alerts(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let receiver = WebhookReceiver::start(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+    let old = "outdated-token";
+    let new = SECRET_PATH.rsplit('/').next().unwrap();
+    let apply = |token: &str| {
+        let keys = "engine: { kind: nimsforest, env: [BOT_TOKEN] }\nnotify: { url: '${ALERTS}' }";
+        let url = receiver.url.replace(new, token);
+        run_command(forest.apply_command(keys).env("BOT_TOKEN", token).env("ALERTS", url))
+    };
+    apply(old).assert_exit_code(0);
+    forest.run("notify grove").assert_exit_code(1);
+
+    run_command(forest.command("env grove BOT_TOKEN").env("BOT_TOKEN", new)).assert_exit_code(0);
+
+    wait_until("a test message arrives", || {
+        let _ = forest.run("notify grove");
+        receiver.state().messages.pop()
+    });
+    apply(old).assert_exit_code(2);
+    run_command(forest.apply_command("").arg("--prune")).assert_exit_code(0);
+    forest.run_ok("node restart grove --timeout 5m");
 }
 
 /// The second device has the configuration and the keys, but neither the first one's state nor any version of the files.
@@ -286,7 +379,21 @@ fn write_application(forest: &JourneyForest, script: &str) {
 fn deploy(forest: &JourneyForest, script: &str) -> CapturedCommandOutput {
     println!("{} deploying {script:?}", jiff::Timestamp::now());
     write_application(forest, script);
-    forest.apply(&format!("{ENGINE_KEYS}\n{}", if forest.is_remote() { USER_KEYS } else { "" }))
+    // An earlier step may have deployed the same script, or other sources.
+    run_command(apply_command(forest).args(["--accept-old-files", "--prune"]))
+}
+
+fn apply_command(forest: &JourneyForest) -> Command {
+    forest.apply_command(&format!("{ENGINE_KEYS}\n{}", if forest.is_remote() { USER_KEYS } else { "" }))
+}
+
+#[track_caller]
+fn assert_refused_as_outdated(forest: &JourneyForest, script: &str) {
+    write_application(forest, script);
+    let report = run_command(&mut apply_command(forest)).assert_exit_code(1).json();
+    assert_eq!(report["result"], "refused", "{report:#}");
+    let next = next_step(&report["error"]);
+    assert!(next.contains("export grove --dir") && next.contains("--accept-old-files"), "{next}");
 }
 
 /// Returns the action and the subject of each line of the plan.

@@ -247,6 +247,9 @@ journeys! {
         deploy::backup_brings_the_application_back(1),
         deploy::start_fails_while_nimsforest_is_suspended(1),
         deploy::files_that_do_not_work_are_rolled_back(1),
+        deploy::dry_run_names_typing_errors_and_shows_the_change(1),
+        deploy::outdated_device_is_refused_and_a_third_one_rolls_back(1),
+        deploy::replaced_token_reaches_the_alerts(1),
         standbys::new_standby_binary_reaches_the_witness(1),
         adoption::restart_in_an_upgrade_loses_no_data_unasked(1),
         mqtt_sessions::stop_ends_only_clean_sessions(1),
@@ -259,6 +262,7 @@ journeys! {
     Slow killed_nimsforest_commands on ssh_nimsforest {
         interrupted::killed_promotions(3),
         interrupted::second_device_resumes_an_upgrade(3),
+        deploy::outdated_device_is_refused_and_a_third_one_rolls_back(3),
         deploy::second_device_ends_killed_deployments(3),
     }
 

@@ -210,8 +210,9 @@ impl DeployedShop {
 
 #[track_caller]
 fn apply_with_variables(forest: &JourneyForest, keys: &str) -> CapturedCommandOutput {
-    // Webhooks need no NATS user, so that of an earlier step is pruned.
-    run_command(forest.apply_command(keys).arg("--prune").envs(shop::VARIABLES)).assert_exit_code(0)
+    // Webhooks need no NATS user, so that of an earlier step is pruned. Such a step may also have replaced a file.
+    run_command(forest.apply_command(keys).args(["--prune", "--accept-old-files"]).envs(shop::VARIABLES))
+        .assert_exit_code(0)
 }
 
 /// Points the application's name at the node of the probe's single replica, which survives every step.

@@ -217,7 +217,7 @@ fn upgrade(agent: &'static str, engine: &'static str) -> impl TargetEdit {
 fn deploy(script: &'static str) -> impl TargetEdit {
     move |target: &mut Target, _: &ObservedForest| {
         let files = serde_json::from_value(serde_json::json!({"forest.yaml": script, script: ""})).unwrap();
-        target.set_engine_files(EngineEnvAndFiles { files, values: Vec::new() });
+        target.set_engine_files(EngineEnvAndFiles { files, ..EngineEnvAndFiles::default() });
         Ok(())
     }
 }

@@ -7,6 +7,7 @@ use forest_basics::wait::Poller;
 
 use super::stream::StreamRecord;
 use super::{ExternalLogin, ProbeFailure, STEP_TIMEOUT};
+use crate::nats;
 use crate::ports::reserve_port;
 
 /// Publishes a message to `stream` in each of these ways, and returns the failures.
@@ -26,7 +27,7 @@ async fn publish_at(url: &str, login: &ExternalLogin, stream: &mut StreamRecord)
 
 async fn publish_through_leaf(login: &ExternalLogin, stream: &mut StreamRecord) -> anyhow::Result<()> {
     let port = reserve_port();
-    let (_leaf, address) = login.start_leaf_node(port.number)?;
+    let (_leaf, address) = login.start_leaf_node(&nats::server(), port.number)?;
     let poller = Poller::new(STEP_TIMEOUT, Duration::from_millis(50));
     let js = jetstream::new(poller.until(|| async_nats::connect(address.to_string())).await?);
     // The leaf node accepts clients before it has connected to the forest.

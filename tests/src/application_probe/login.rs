@@ -1,6 +1,7 @@
 //! The login of an external user, and the connections that it can open.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
@@ -13,7 +14,6 @@ use serde::Deserialize;
 
 use super::STEP_TIMEOUT;
 use crate::command::RunningCommand;
-use crate::nats;
 
 pub(super) type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 
@@ -48,19 +48,13 @@ impl ExternalLogin {
         Ok(self.connect_options()?.connect(self.servers.split(',').collect::<Vec<_>>()).await?)
     }
 
-    /// Starts a leaf node that accepts clients on the loopback `port`, and returns it with its address. It is of the oldest
-    /// supported version, which asks the most of the forest's greeting.
+    /// Starts `server` as a leaf node that accepts clients on the loopback `port`, and returns it with its address.
     ///
     /// # Errors
     /// Fails if the forest accepts no leaf nodes.
-    pub fn start_leaf_node(&self, port: u16) -> anyhow::Result<(RunningCommand, SocketAddr)> {
+    pub fn start_leaf_node(&self, server: &Path, port: u16) -> anyhow::Result<(RunningCommand, SocketAddr)> {
         let config = self.leaf_config_file.as_ref().context("leaf nodes are not enabled")?;
-        let leaf = RunningCommand::new(Command::new(nats::oldest_supported()).args([
-            "-c",
-            config,
-            "-p",
-            &port.to_string(),
-        ]));
+        let leaf = RunningCommand::new(Command::new(server).args(["-c", config, "-p", &port.to_string()]));
         Ok((leaf, (Ipv4Addr::LOCALHOST, port).into()))
     }
 

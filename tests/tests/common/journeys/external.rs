@@ -177,7 +177,7 @@ fn connect_through_leaf(
     port: u16,
 ) -> (RunningCommand, BlockingJetStreamTestClient) {
     forest.network().in_namespace(OPERATOR_HOST, || {
-        let (leaf, address) = login.start_leaf_node(port).unwrap();
+        let (leaf, address) = login.start_leaf_node(&forest_tests::nats::server(), port).unwrap();
         (leaf, BlockingJetStreamTestClient::connect(&[address]))
     })
 }

@@ -115,6 +115,7 @@ journeys! {
         previous_release::restart_every_node(3),
         previous_release::old_backup_restores(3),
         previous_release::old_credentials_work(3),
+        previous_release::leaf_node_of_the_oldest_version_connects(3),
         previous_release::local_client_that_is_not_root_stays_refused(3),
     }
 

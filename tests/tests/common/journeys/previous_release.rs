@@ -15,6 +15,7 @@ use forest_tests::nats;
 use forest_tests::nimsforest::{
     PAYMENT_SUBJECT, WebhookLoadSender, WebhookTransport, payment_message, payments_in_soil, shop,
 };
+use forest_tests::ports::reserve_port;
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
@@ -207,6 +208,15 @@ pub(super) fn old_credentials_work(journey: &mut Journey) {
     });
 
     assert_eq!(forest.stream_info("ORDERS")["state"]["messages"], 3);
+}
+
+/// The previous release hung up on it, so the ingress servers must have loaded the new configuration.
+pub(super) fn leaf_node_of_the_oldest_version_connects(journey: &mut Journey) {
+    let port = reserve_port();
+    let (_leaf, address) =
+        previous_login(&journey.forest).start_leaf_node(&nats::oldest_supported(), port.number).unwrap();
+
+    BlockingJetStreamTestClient::connect(&[address]).publish_numbered("orders.leaf", 1);
 }
 
 /// The spec omits `clients.local_users`, so the forest must keep the default that the previous release has stored.

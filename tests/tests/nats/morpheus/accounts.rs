@@ -4,6 +4,7 @@ use async_nats::RequestErrorKind;
 use async_nats::jetstream::consumer::PullConsumer;
 use forest_tests::application_probe::ExternalLogin;
 use forest_tests::client::{BlockingJetStreamTestClient, retry};
+use forest_tests::nats;
 use forest_tests::ports::reserve_port;
 use forest_tests::wait::{WAIT_TIMEOUT, wait_for_value};
 use futures::StreamExt as _;
@@ -47,7 +48,8 @@ fn client_with_only_a_url_finishes_a_job_through_the_generated_leaf_node() {
     cli.apply_expecting("applied", &spec, &[]);
     let login: ExternalLogin = serde_json::from_value(cli.run_ok(&["user", "show", "grove", "app"])).unwrap();
     let port = reserve_port();
-    let (_sidecar, address) = login.start_leaf_node(port.number).unwrap();
+    // A leaf node before 2.15 asks more of the greeting.
+    let (_sidecar, address) = login.start_leaf_node(&nats::oldest_supported(), port.number).unwrap();
 
     let application = BlockingJetStreamTestClient::connect(&[address]);
     application.publish_numbered("JOBS", 1);

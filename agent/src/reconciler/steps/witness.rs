@@ -37,6 +37,7 @@ use crate::reconciler::steps::{
 };
 use crate::servers::engine::configured_engine;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
+use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::restart_request::RestartRequestFile;
 use crate::servers::engine::server_options::LoadedServerOptionsFile;
 use crate::servers::engine::version::BinaryVersionCache;
@@ -181,7 +182,9 @@ impl QuorumWitnessReconcileStep {
             key,
             address,
         };
-        Ok(inputs.launch_spec(&membership.routes, &observed.share.server_options(settings)?))
+        let version = self.versions.version_of(&self.binary.path, &NatsServerEngine)?;
+        Ok(inputs
+            .launch_spec(&membership.routes, &observed.share.server_options(settings)?.with_version(version)))
     }
 
     /// Returns whether the running witness would accept `spec` in a reload. Otherwise it waits for the engine's restart.

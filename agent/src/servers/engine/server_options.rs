@@ -11,6 +11,7 @@ use std::path::Path;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::secret::Secret;
+use forest_basics::version::NatsVersion;
 use forest_core::nats::jetstream_config::JetStreamSection;
 use forest_core::signed_document::EngineVariable;
 use forest_core::spec::server_config::{
@@ -39,6 +40,8 @@ pub struct NodeServerOptions {
     /// The dotted keys of the spec that agent.yaml overrides.
     pub overridden: Vec<String>,
     pub(super) secrets: Vec<Secret>,
+    /// The version of the binary that is to start with these options, if it is known.
+    pub(super) version: Option<NatsVersion>,
 }
 
 /// Returns the dotted keys of the limits that agent.yaml sets, among those that a remedy may advise raising in the spec.
@@ -101,12 +104,17 @@ impl NodeServerOptions {
         options.check_consistency().map_err(to_fault)?;
         encryption::require_readable(settings, options.encryption_digest().as_deref())?;
         let secrets = local_secrets.into_values().chain(signed.secrets.values().cloned()).collect();
-        Ok(Self { options, accounts: BTreeMap::new(), jetstream, overridden, secrets })
+        Ok(Self { options, accounts: BTreeMap::new(), jetstream, overridden, secrets, version: None })
     }
 
     /// Returns these options for a forest that has `accounts`.
     pub fn with_accounts(self, accounts: BTreeMap<String, Map<String, Value>>) -> Self {
         Self { accounts, ..self }
+    }
+
+    /// Returns these options for a binary of this `version`.
+    pub fn with_version(self, version: Option<NatsVersion>) -> Self {
+        Self { version, ..self }
     }
 
     /// Returns the JetStream domain of the engines.

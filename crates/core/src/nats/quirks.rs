@@ -47,6 +47,13 @@ pub fn must_advertise_to_old_leaf_nodes(version: NatsVersion) -> bool {
     (VERSION_2_15..NatsVersion::new(2, 15, 4)).contains(&version)
 }
 
+/// Returns whether a server of this version refuses a configuration with an nkey of small order, such as that of 32 zero bytes
+/// (nkeys 0.5).
+#[must_use]
+pub fn refuses_small_order_nkeys(version: NatsVersion) -> bool {
+    version >= NatsVersion::new(2, 15, 4)
+}
+
 /// Returns whether a server of this version treats a restored stream as a new one, so that a stream that sources from
 /// it reads all of it again.
 #[must_use]

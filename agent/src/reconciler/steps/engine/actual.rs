@@ -24,7 +24,10 @@ impl EngineReconcileStep {
     /// Returns the engine's desired state.
     pub(super) fn desired_state(&self, observed: &ObservedClusterMember) -> Result<DesiredEngine, Fault> {
         let binary = self.nats_server_binary(observed);
-        let options = observed.share.server_options(&self.settings);
+        let options = binary.clone().and_then(|binary| {
+            let options = observed.share.server_options(&self.settings)?;
+            Ok(options.with_version(self.versions.version_of(&binary, &NatsServerEngine)?))
+        });
         let pooling = self.state.lock().requested_spec().and_then(|spec| spec.config.pooling());
         let server = match (&binary, &options) {
             (Ok(binary), Ok(options)) => Ok(NatsServerBinary {

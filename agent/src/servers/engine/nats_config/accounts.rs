@@ -5,9 +5,10 @@
 
 use forest_core::keys::NodeKey;
 use forest_core::nats::account::{DEFAULT_ACCOUNT, SYSTEM_ACCOUNT};
+use forest_core::nats::quirks::refuses_small_order_nkeys;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
-use forest_core::spec::server_config::render_entry;
+use forest_core::spec::server_config::{ResolvedServerOptions, render_entry};
 use serde_json::{Map, Value, json};
 
 use super::protocols::domain_mappings;
@@ -15,12 +16,28 @@ use super::{NatsClusterConfig, NatsConfigTextBuilder, logins, quote, system_user
 use crate::servers::engine::login_option::{agent_login_option, nkey_login_option};
 use crate::servers::engine::server_options::NodeServerOptions;
 
-/// The login that an engine gives to clients without one. It is the nkey of 32 zero bytes, because the server would log a
-/// warning about plaintext passwords for a user that has a name instead.
-const ANONYMOUS_LOGIN: &str = "UAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAABET7";
+/// The login that an engine gives to clients without one. It is an nkey, because the server would log a warning about plaintext
+/// passwords for a user that has a name instead. No signature is checked for it, so it is the base point of Ed25519.
+const ANONYMOUS_LOGIN: &str = "UBMGMZTGMZTGMZTGMZTGMZTGMZTGMZTGMZTGMZTGMZTGMZTGMZTGNGPY";
+/// The nkey of 32 zero bytes, which serves instead for every version that accepts it. Servers may be running with it, and no
+/// reload can change it.
+const ZERO_LOGIN: &str = "UAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAABET7";
+const ANONYMOUS_OPTION: &str = "no_auth_user";
 /// Starts the comment that lists the accounts of a configuration.
 pub(super) const ACCOUNTS_COMMENT: &str = "# accounts: ";
 const JETSTREAM_API: &str = "$JS.API.>";
+
+/// Adds the login of anonymous clients to `options` if it is not [`ZERO_LOGIN`]. As one of those, it makes a server that runs
+/// with the other login wait for its restart, instead of failing each reload.
+pub(super) fn add_anonymous_login(options: &mut ResolvedServerOptions, node: &NodeServerOptions) {
+    if !node.accounts.is_empty() && anonymous_login(node) != ZERO_LOGIN {
+        options.set(ANONYMOUS_OPTION, ANONYMOUS_LOGIN);
+    }
+}
+
+fn anonymous_login(node: &NodeServerOptions) -> &'static str {
+    if node.version.is_some_and(refuses_small_order_nkeys) { ANONYMOUS_LOGIN } else { ZERO_LOGIN }
+}
 
 /// Renders the accounts of a server for local clients, whose client port is `port`. `system_login` is the line that
 /// admits the agent to the system account.
@@ -40,7 +57,7 @@ pub(super) fn render_local(
                 block.entries(options);
                 if name == DEFAULT_ACCOUNT {
                     block.mappings(&mappings);
-                    block.line(&nkey_login_option(ANONYMOUS_LOGIN));
+                    block.line(&nkey_login_option(anonymous_login(node)));
                 } else {
                     block.line(&agent_login_option(key, name, port));
                 }
@@ -50,7 +67,7 @@ pub(super) fn render_local(
     if node.accounts.is_empty() {
         text.mappings(&mappings);
     } else {
-        text.value("no_auth_user", &quote(ANONYMOUS_LOGIN.as_bytes()));
+        text.value(ANONYMOUS_OPTION, &quote(anonymous_login(node).as_bytes()));
     }
 }
 

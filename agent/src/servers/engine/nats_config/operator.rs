@@ -6,6 +6,7 @@ use forest_core::spec::server_config::{ConfiguredServer, ResolvedServerOptions};
 use forest_jetstream::api::node_tag;
 use serde_json::Value;
 
+use super::accounts::add_anonymous_login;
 use super::{NatsConfigTextBuilder, NatsServerConfigInputs, NatsServerRole, UNLIMITED_CONSUMERS, protocols};
 use crate::servers::engine::server_options::NodeServerOptions;
 
@@ -33,6 +34,7 @@ pub(super) fn add_options(
                 }
                 options.set("server_tags", tags);
             }
+            add_anonymous_login(&mut options, node);
         }
         NatsServerRole::Ingress { clients, limits, .. } => {
             // Without this option, the server keeps `$JS.API` from crossing a leaf node connection. As one of `options`, it
@@ -53,7 +55,8 @@ pub(super) fn add_options(
                 add_domain_mappings(&mut options, domain);
             }
         }
-        NatsServerRole::Witness | NatsServerRole::Admin => {}
+        NatsServerRole::Witness => add_anonymous_login(&mut options, node),
+        NatsServerRole::Admin => {}
     }
 
     for line in &node.comments(server, &options) {

@@ -3,10 +3,12 @@ use std::ffi::OsStr;
 use forest_core::signed_document::{ExternalNatsUser, UserCredentials};
 use forest_core::spec::ForestSpec;
 use forest_core::spec::server_config::ConfiguredServer;
+use forest_core::spec::server_config::StartOnlyOptions;
 use proptest::prelude::*;
 
 use super::permissions::render_permissions;
 use super::*;
+use crate::servers::engine::config_comments::{START_OPTIONS_COMMENT, from_comment};
 
 fn render(store_dir: &Path, role: NatsServerRole<'_>, routes: &[SocketAddr]) -> String {
     render_with(store_dir, role, routes, &NodeServerOptions::default())
@@ -296,5 +298,23 @@ proptest! {
     fn store_path_cannot_inject_lines_into_the_nats_config(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
         let text = render(Path::new(OsStr::from_bytes(&bytes)), engine_role(), &[]);
         prop_assert_eq!(text.lines().count(), render(Path::new("/x"), engine_role(), &[]).lines().count());
+    }
+}
+
+#[test]
+fn nats_server_2_15_4_gets_an_anonymous_login_that_it_accepts_and_only_at_a_restart() {
+    let accounts = [(forest_core::nats::account::DEFAULT_ACCOUNT.to_owned(), Map::new())];
+    let render_for = |role, version: &str| {
+        let node = NodeServerOptions::default().with_accounts(accounts.clone().into());
+        render_with(Path::new("/x"), role, &[], &node.with_version(version.parse().ok()))
+    };
+    let start_only = |text: &str| -> StartOnlyOptions { from_comment(START_OPTIONS_COMMENT, text) };
+
+    for role in [engine_role(), NatsServerRole::Witness] {
+        let [old, new] = ["2.15.3", "2.15.4"].map(|version| render_for(role, version));
+
+        assert!(old.contains("UAAAAAAA") && !new.contains("UAAAAAAA"), "{new}");
+        assert_eq!(start_only(&old), StartOnlyOptions::default());
+        assert_eq!(Vec::from_iter(start_only(&old).changes_to(&start_only(&new))), ["no_auth_user"]);
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::nimsforest::LeaderLease;
 use forest_basics::binary::Sha256;
@@ -17,8 +18,8 @@ use forest_core::backup::{
 };
 use forest_core::backup_location::BackupId;
 use forest_core::cluster_record::{self, ClusterRecordFile};
-use forest_core::health::HealthReport;
-use forest_core::keys::{NodeKey, OperatorKey};
+use forest_core::health::{HealthReport, ParkCause};
+use forest_core::keys::{NodeKey, OperatorKey, seal};
 use forest_core::node_files::node_info;
 use forest_core::output::{AgentEventsResponse, CheckStateOutput, LivenessResponse, ReadinessResponse};
 use forest_core::registry::Registry;
@@ -37,8 +38,10 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// The directories of published releases, each with the digest of its files.
-const FROZEN_DIRECTORIES: [(&str, &str); 1] =
-    [("0.1", "e2b603180bab324c8b72409187cc9dcf42f831411c381fccbc742bf11b31b49e")];
+const FROZEN_DIRECTORIES: [(&str, &str); 2] = [
+    ("0.1", "e2b603180bab324c8b72409187cc9dcf42f831411c381fccbc742bf11b31b49e"),
+    ("0.2", "b5d98ae10609888f9f881a205a5c51559e65f0c6e85fffd6e2e4fc8eaea6a0d3"),
+];
 
 fn grove() -> ForestId {
     "grove".parse().unwrap()
@@ -229,6 +232,56 @@ fn sample_cluster_record_of_format_2_names_the_founder() {
 }
 
 #[test]
+fn sample_spec_of_release_0_2_keeps_its_new_keys() {
+    let spec = ForestSpec::parse(&read_sample("0.2/operator/spec.yaml")).unwrap();
+    assert!(spec.hetzner.load_balancer && spec.engine.declines_tunnel() && !spec.keeps_backups());
+    assert_eq!(spec.clients.local_user_limit(), None);
+}
+
+#[test]
+fn sample_signed_document_of_format_2_requires_the_tunnel() {
+    let file =
+        SignedForestDocument::parse(read_sample("0.2/share/secrets/grove.signed.json").as_bytes()).unwrap();
+    let mut pins = agent_settings().operator;
+    pins.instance = None;
+
+    let document = file.verify(&grove(), &pins, None).unwrap().unseal(&operator_key());
+
+    assert!(document.content().requires_tunnel && document.content().root.has_key());
+}
+
+/// Returns the `subject` and the `data` of each message in the sample of a stream.
+fn stored_messages(stream: &str) -> Vec<(String, Vec<u8>)> {
+    let sample: Value = read_sample(&format!("0.2/streams/{stream}.json")).parse().unwrap();
+    let parse = |message: &Value| {
+        (
+            message["subject"].as_str().unwrap().to_owned(),
+            BASE64_STANDARD.decode(message["data"].as_str().unwrap()).unwrap(),
+        )
+    };
+    sample["messages"].as_array().unwrap().iter().map(parse).collect()
+}
+
+#[test]
+fn sample_parked_event_has_a_known_cause() {
+    let (subject, _) = stored_messages("RIVER").pop().unwrap();
+    assert_eq!(subject.split('.').nth(2).unwrap().parse().ok(), Some(ParkCause::Undecodable));
+}
+
+#[test]
+fn sample_stored_webhooks_are_unsealed_with_the_node_key() {
+    let key: NodeKey = read_sample("0.2/node/throwaway-node.key").parse().unwrap();
+    let unseal = |(_, sealed): &(String, Vec<u8>)| {
+        String::from_utf8(seal::unseal_bytes(sealed, &key).unwrap()).unwrap()
+    };
+
+    let requests: Vec<_> = stored_messages("FOREST_WEBHOOKS").iter().map(unseal).collect();
+
+    assert_eq!(requests.len(), 2);
+    assert!(requests.iter().all(|request| request.contains(r#""target":"/shop""#)), "{requests:?}");
+}
+
+#[test]
 fn sample_leases_name_their_holders() {
     let text = read_sample("0.1/share/lease.json");
     let holder = RegistryLeaseHolder::parse(text.as_bytes());
@@ -333,6 +386,16 @@ fn sample_http_responses_are_understood() {
     parse_losslessly::<ReadinessResponse>(&read_sample("0.1/http/readyz.json"));
     parse_losslessly::<AgentEventsResponse>(&read_sample("0.1/http/events.json"));
     parse_losslessly::<StreamInventory>(&read_sample("0.1/http/streams.json"));
+}
+
+/// Losing no key also shows that the programs of that release, which require most keys, can read our responses.
+#[test]
+fn sample_http_responses_of_a_nimsforest_node_are_understood() {
+    let report: HealthReport = parse_losslessly(&read_sample("0.2/http/health.json"));
+    assert_eq!(report.nimsforest_events.unwrap().parked, Some(1));
+
+    parse_losslessly::<AgentEventsResponse>(&read_sample("0.2/http/events.json"));
+    parse_losslessly::<StreamInventory>(&read_sample("0.2/http/streams.json"));
 }
 
 #[test]

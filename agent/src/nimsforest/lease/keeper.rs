@@ -275,6 +275,13 @@ mod tests {
     }
 
     #[test]
+    fn sample_held_lease_of_release_0_2_is_restored() {
+        let sample = forest_basics::testing::read_sample("0.2/node/lease.json");
+        let boot = "93286ec8-71e3-4fb0-aa00-975378fd40b6".to_owned();
+        assert!(parse_held_lease(sample.as_bytes(), Ok(boot)).is_some());
+    }
+
+    #[test]
     fn held_lease_is_not_restored_if_the_boot_id_is_unreadable() {
         assert!(parse_held_lease(&persisted_in(""), Err(io::ErrorKind::PermissionDenied.into())).is_none());
     }

@@ -33,3 +33,23 @@ pub(crate) fn read(forest: &ForestId, env: &EnvironmentVariables) -> Result<BTre
     let text = atomic_file::read_if_exists(&path)?.unwrap_or_default();
     Ok(text.lines().map(str::to_owned).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use forest_basics::testing::sample_path;
+
+    use super::*;
+
+    #[test]
+    fn sample_file_has_a_removed_key_and_a_removed_password() {
+        let state = sample_path("0.2/operator/state-home").canonicalize().unwrap();
+        let env = EnvironmentVariables::from([("XDG_STATE_HOME", state.to_str().unwrap())]);
+
+        let known = read(&"grove".parse().unwrap(), &env).unwrap();
+
+        assert_eq!(
+            Vec::from_iter(known),
+            ["nkey:f91984bafdf75f3985180b73", "password:10962f360b6a1759de9ddb0d"]
+        );
+    }
+}

@@ -33,7 +33,7 @@ pub struct ForestYaml {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct ConfiguredSource {
-    /// Its type, such as `http_webhook`.
+    /// The type, such as `http_webhook`.
     #[serde(rename = "type", deserialize_with = "text")]
     pub kind: String,
     /// The path of a webhook, as a pattern of Go's `http.ServeMux`.
@@ -104,9 +104,9 @@ pub enum ComponentKind {
 /// A component of any kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Component<'a> {
-    /// Its kind.
+    /// The section that has it.
     pub kind: ComponentKind,
-    /// Its name, which is unique within its kind.
+    /// The name, which is unique within its kind.
     pub name: &'a str,
     /// The filter of the subjects that it receives.
     pub input: String,

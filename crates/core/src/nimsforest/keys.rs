@@ -34,7 +34,7 @@ const SECTIONS: [(&str, &[&str]); 5] = [
 
 /// A key that NimsForest would ignore.
 pub(super) struct UnknownKey {
-    /// Its dotted path.
+    /// The dotted path of the key.
     pub(super) path: String,
     /// The known key that is most like it.
     pub(super) nearest: Option<&'static str>,

@@ -11,21 +11,21 @@ use super::forest_yaml::{Component, ComponentKind, ForestYaml};
 use super::keys::find_unknown_keys;
 use crate::nats::subjects::subjects_overlap;
 
-/// How likely it is that the operator has not meant what the file says.
+/// The likelihood that the operator has not meant what the file says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Certainty {
     /// Only a client can close the gap, and nothing suggests that none does.
     Possible,
     /// The rest of the file suggests what was meant.
     Probable,
-    /// It cannot work as it is written.
+    /// The file cannot work as it is written.
     Certain,
 }
 
 /// A mistake in `forest.yaml`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mistake {
-    /// How sure it is.
+    /// The likelihood that it is one.
     pub certainty: Certainty,
     /// One line that names it, and the nearest name if there is one. It quotes no secret.
     pub description: String,

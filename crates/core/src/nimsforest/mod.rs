@@ -1,4 +1,4 @@
-//! What both programs know about the application inside NimsForest (e437216). The module is pure.
+//! The application inside NimsForest (e437216), as both programs know it. The module is pure.
 
 pub mod built_in;
 pub mod diff;

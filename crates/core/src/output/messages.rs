@@ -24,18 +24,18 @@ pub struct StreamReadOutput {
 /// A stored message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ShownMessage {
-    /// Its sequence number, which is also the revision of a key.
+    /// The sequence number, which is also the revision of a key.
     pub sequence: u64,
     /// The time at which it was stored.
     #[schemars(with = "Rfc3339Schema")]
     pub time: Timestamp,
-    /// Its subject.
+    /// The subject on which it was published.
     pub subject: String,
     /// The key whose value it is, or `null` unless a bucket was read.
     pub key: Option<String>,
-    /// Its headers, each as `Name: value`.
+    /// The headers, each as `Name: value`.
     pub headers: Vec<String>,
-    /// Its payload, or the start of it.
+    /// The payload, or the start of it.
     #[serde(flatten)]
     pub payload: ShownPayload,
 }

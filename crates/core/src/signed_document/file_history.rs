@@ -1,4 +1,4 @@
-//! What a forest remembers of NimsForest's earlier files.
+//! The history of NimsForest's files.
 //!
 //! The files of each earlier deployment are in one file on the share, encrypted with a key of its own. That key is among the
 //! document's secrets, so whoever can read the current files can read the earlier ones, even an operator who joined later.

@@ -37,7 +37,7 @@ pub async fn read_stream(nats: &NatsClient, request: &ReadStream) -> Result<Stre
 /// The messages that have been selected so far.
 struct Listing<'a> {
     request: &'a ReadStream,
-    /// What precedes a key in its subject, if the stream is a bucket.
+    /// The text that precedes a key in its subject, if the stream is a bucket.
     key_prefix: Option<String>,
     /// The subjects of the keys whose newest message has been examined.
     known_keys: BTreeSet<String>,

@@ -37,7 +37,7 @@ const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(200);
 /// The chats that the reader admits. A group's id is negative, and has more than 32 bits.
 const ADMITTED_CHATS: Range<i64> = 1..400;
 const GROUP_CHAT: i64 = -1_001_234_567_890;
-/// Its id is a part of the group's.
+/// A chat whose id is a part of the group's.
 const UNLISTED_CHAT: i64 = 1_234_567_890;
 
 /// A reader who has the three tokens, a zone and a clone, but neither a configuration nor a Storage Box.

@@ -43,7 +43,8 @@ pub fn diff_text(before: &str, after: &str, redactor: &Redactor) -> Vec<String> 
 /// never shown, because a comment or a mistyped key can hold a secret too.
 #[must_use]
 pub fn diff_config(before: &str, after: &str, redactor: &Redactor) -> Option<Vec<String>> {
-    let (before, after) = (values_by_key(before)?, values_by_key(after)?);
+    let before = values_by_key(before)?;
+    let after = values_by_key(after)?;
     let mut lines = Vec::new();
     for key in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
         if before.get(key) == after.get(key) {

@@ -164,7 +164,7 @@ pub(super) fn outdated_device_is_refused_and_a_third_one_rolls_back(journey: &mu
     assert_refused_as_outdated(forest, &script(21));
     write_file(forest, FOREST_YAML_PATH, &format!("# A fresh checkout.\n{FOREST_YAML}"));
     write_file(forest, SCRIPT_PATH, &script(23));
-    let error = run_command(&mut apply_command(forest)).assert_exit_code(1).json()["error"].take();
+    let error = run_command(&mut apply_command(forest)).assert_exit_code(2).json()["error"].take();
     assert!(error["message"].as_str().unwrap().contains("source clock requires --prune"), "{error}");
     assert_eq!(running_version(forest), 22);
 
@@ -390,7 +390,7 @@ fn apply_command(forest: &JourneyForest) -> Command {
 #[track_caller]
 fn assert_refused_as_outdated(forest: &JourneyForest, script: &str) {
     write_application(forest, script);
-    let report = run_command(&mut apply_command(forest)).assert_exit_code(1).json();
+    let report = run_command(&mut apply_command(forest)).assert_exit_code(2).json();
     assert_eq!(report["result"], "refused", "{report:#}");
     let next = next_step(&report["error"]);
     assert!(next.contains("export grove --dir") && next.contains("--accept-old-files"), "{next}");

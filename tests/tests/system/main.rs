@@ -16,6 +16,7 @@ mod hetzner_cloud;
 mod morpheus;
 mod network;
 mod nimsforest;
+mod old_backups;
 mod privilege;
 mod s3;
 mod share;

@@ -11,7 +11,8 @@ use forest_basics::binary::Sha256;
 use forest_basics::id::NodeId;
 use forest_basics::time;
 use forest_core::keys::OperatorPublicKey;
-use forest_core::output::ParkedAction;
+use forest_core::output::{EventState, QueueAction, StoredEventId};
+use forest_core::rpc::QueueEvents;
 use forest_core::rpc::RestartOptions;
 use url::Url;
 
@@ -31,10 +32,6 @@ pub struct AgentCli {
     /// Options shared by all commands.
     #[command(flatten)]
     pub common: CommonArgs,
-}
-
-fn parked_action_parser() -> impl TypedValueParser<Value = ParkedAction> {
-    PossibleValuesParser::new(["list", "show", "replay", "discard"]).try_map(|name| name.parse())
 }
 
 /// The subcommands of forest-agent.
@@ -138,16 +135,9 @@ pub enum AgentCliSubcommand {
         #[arg(long)]
         accept_data_loss: bool,
     },
-    /// List, show, replay or discard the events that NimsForest could not finish
-    #[command(after_help = "Examples:\n  forest-agent parked list\n  forest-agent parked replay 17")]
-    Parked {
-        /// What to do with them
-        #[arg(value_parser = parked_action_parser())]
-        action: ParkedAction,
-        /// Ids of the events, as `list` shows them; by default all
-        #[arg(value_name = "ID")]
-        ids: Vec<u64>,
-    },
+    /// List, show, replay or discard NimsForest's events
+    #[command(after_help = "Examples:\n  forest-agent queue list\n  forest-agent queue replay --id 17")]
+    Queue(QueueArgs),
     /// Remove a permanently dead node from the JetStream meta group and the registry
     #[command(after_help = "Examples:\n  \
         forest-agent forget grove-node-3\n  \
@@ -193,9 +183,6 @@ pub enum AgentCliSubcommand {
     /// Back up the forest's streams from this node
     #[command(subcommand)]
     Backup(BackupSubcommand),
-    /// List, deliver or discard the webhooks that the forest stored while no NimsForest was operational
-    #[command(subcommand)]
-    Webhooks(WebhooksSubcommand),
     /// Print a shell completion script
     #[command(after_help = "Examples:\n  forest-agent completions bash >> ~/.bashrc")]
     Completions {
@@ -298,30 +285,32 @@ impl DataSafetyArgs {
     }
 }
 
-/// The subcommands of `forest-agent webhooks`.
-#[derive(Debug, Subcommand)]
-#[command(after_help = "Examples:\n  forest-agent webhooks list\n  forest-agent webhooks deliver")]
-pub enum WebhooksSubcommand {
-    /// Count the stored webhooks that wait for NimsForest, and those that it has refused
-    #[command(after_help = "Examples:\n  forest-agent webhooks list")]
-    List,
-    /// Send the refused webhooks to NimsForest again, for example after correcting a secret
-    #[command(after_help = "Examples:\n  forest-agent webhooks deliver --source github")]
-    Deliver {
-        /// Only the webhooks for this source of forest.yaml
-        #[arg(long, value_name = "NAME")]
-        source: Option<String>,
-    },
-    /// Delete the refused webhooks
-    #[command(after_help = "Examples:\n  forest-agent webhooks discard --source github")]
-    Discard {
-        /// Only the webhooks for this source of forest.yaml
-        #[arg(long, value_name = "NAME")]
-        source: Option<String>,
-        /// Also delete those that still wait for NimsForest
-        #[arg(long)]
-        waiting: bool,
-    },
+/// The arguments of `forest-agent queue`.
+#[derive(Debug, Args)]
+pub struct QueueArgs {
+    /// What to do with the events; only `list` takes more than the parked ones by default
+    #[arg(value_parser = PossibleValuesParser::new(["list", "show", "replay", "discard"]).try_map(|name| name.parse::<QueueAction>()))]
+    action: QueueAction,
+    /// Only the event with this id, as `list` shows it; may be repeated
+    #[arg(long = "id", value_name = "ID", conflicts_with_all = ["source", "state"])]
+    ids: Vec<StoredEventId>,
+    /// Only the events from this source of forest.yaml, or on this subject
+    #[arg(long, value_name = "NAME")]
+    source: Option<String>,
+    /// Only the events in this state
+    #[arg(long, value_parser = PossibleValuesParser::new(EventState::NAMES).try_map(|name| name.parse::<EventState>()))]
+    state: Option<EventState>,
+    /// Maximum number of events in each state that are listed or shown
+    #[arg(long, value_name = "N", default_value_t = QueueEvents::DEFAULT_LIMIT)]
+    #[arg(value_parser = clap::value_parser!(u16).range(QueueEvents::LIMITS))]
+    limit: u16,
+}
+
+impl QueueArgs {
+    pub(crate) fn to_request(&self) -> QueueEvents {
+        let Self { action, ref ids, ref source, state, limit } = *self;
+        QueueEvents { action, ids: ids.clone(), source: source.clone(), state, limit }
+    }
 }
 
 /// The subcommands of `forest-agent backup`.

@@ -39,6 +39,10 @@ pub struct ChatServicesState {
     pub alerts: Vec<String>,
     /// The prompts that the model has received.
     pub prompts: Vec<String>,
+    /// The status with which Anthropic fails every request.
+    pub ai_status: Option<u16>,
+    /// Whether Telegram closes every connection without a response.
+    pub is_telegram_down: bool,
     model: FakeAnthropic,
 }
 
@@ -104,6 +108,10 @@ async fn create_message(
         return (StatusCode::UNAUTHORIZED, Json(json!({"type": "error", "error": error})));
     }
 
+    if let Some(Ok(status)) = lock(&state).ai_status.map(StatusCode::from_u16) {
+        return (status, Json(json!({"type": "error", "error": {"type": "overloaded_error"}})));
+    }
+
     let prompt = request["messages"][0]["content"].as_str().unwrap_or_default();
     if prompt.contains(SLOW_WORD) {
         tokio::time::sleep(Duration::from_secs(3)).await;
@@ -142,6 +150,11 @@ async fn send_message(
     RawQuery(query): RawQuery,
     Json(request): Json<Value>,
 ) -> ApiResponse {
+    if lock(&state).is_telegram_down {
+        // Unwinding ends the connection's task.
+        std::panic::resume_unwind(Box::new(()));
+    }
+
     let query = query.unwrap_or_default();
     let [chat, text] = ["chat_id", "text"].map(|key| {
         match url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == key) {

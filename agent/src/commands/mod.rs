@@ -19,10 +19,10 @@ mod messages;
 mod mount;
 mod notify;
 mod output;
-mod parked;
 mod pin;
 mod preflight;
 mod promote;
+mod queue;
 mod rebalance;
 mod register;
 mod rejoin;
@@ -36,7 +36,6 @@ mod suggestions;
 mod uninstall;
 mod upgrade;
 mod verify;
-mod webhooks;
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
@@ -51,7 +50,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::HealthReport;
 use forest_core::output::{CompletionsOutput, ErrorOutput};
-use forest_core::rpc::{AgentRequest, ParkedEvents, Promote, ReplayJobs};
+use forest_core::rpc::{AgentRequest, Promote, ReplayJobs};
 use forest_host::service_user::{INGRESS_USER_NAME, SERVICE_USER_NAME};
 use forest_jetstream::client::NatsClient;
 use forest_shared_file::RegistryTimeouts;
@@ -241,9 +240,7 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
         AgentCliSubcommand::Promote { wait, accept_data_loss } => {
             promote::run(settings, common, Promote { wait: *wait, accept_data_loss: *accept_data_loss })
         }
-        AgentCliSubcommand::Parked { action, ids } => {
-            parked::run(settings, common, &ParkedEvents { action: *action, ids: ids.clone() })
-        }
+        AgentCliSubcommand::Queue(args) => queue::run(settings, common, &args.to_request()),
         AgentCliSubcommand::Pin(args) => pin::run(settings, common, args),
         AgentCliSubcommand::Remount => remount::run(settings, common),
         AgentCliSubcommand::Leave { force, safety } => leave::run(settings, common, *force, *safety),
@@ -256,7 +253,6 @@ fn run_one_shot(cli: &AgentCli, settings: &Arc<AgentSettings>, environment: &Pro
             messages::run_replay(settings, common, &ReplayJobs { stream: stream.clone(), dry_run: *dry_run })
         }
         AgentCliSubcommand::Verify(args) => verify::run(settings, common, args),
-        AgentCliSubcommand::Webhooks(command) => webhooks::run(settings, common, command),
         AgentCliSubcommand::Status { wait } => status::run(settings, common, environment, *wait),
     }
 }

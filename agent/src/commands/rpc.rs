@@ -21,9 +21,8 @@ use tokio_util::sync::CancellationToken;
 use self::caller::RpcCaller;
 use super::{
     AgentCliCommandError, CommandResult, ProcessEnv, backup, block_on, call_daemon, check_options,
-    check_state, clients, connect, declarations, forget, install, leave, messages, notify, output, parked,
-    pin, remount, require_readable_state, restart, streams, try_block_on, uninstall, upgrade, verify,
-    webhooks,
+    check_state, clients, connect, declarations, forget, install, leave, messages, notify, output, pin,
+    queue, remount, require_readable_state, restart, streams, try_block_on, uninstall, upgrade, verify,
 };
 use crate::config::AgentSettings;
 use crate::control::ControlRequest;
@@ -110,12 +109,9 @@ fn serve(config: &Path, environment: &ProcessEnv) -> CommandResult<()> {
         Request::Pin(request) => reply(request, pin::perform(&*settings()?, config, &request.0)),
         Request::Remount(request) => reply(request, remount::perform(&*settings()?, config, request)),
         Request::CheckOptions(request) => reply(request, check_options::perform(&*settings()?, &request.0)),
-        Request::ParkedEvents(request) => reply(request, parked::perform(&*settings()?, request)),
+        Request::QueueEvents(request) => reply(request, queue::perform(&*settings()?, request)),
         Request::Reboot(request) => reply(request, reboot()),
         Request::TestNotifications(request) => reply(request, notify::perform(&*settings()?)),
-        Request::ListWebhooks(request) => reply(request, webhooks::list(&unchecked()?)),
-        Request::DeliverWebhooks(request) => reply(request, webhooks::deliver(&*settings()?, request)),
-        Request::DiscardWebhooks(request) => reply(request, webhooks::discard(&*settings()?, request)),
         Request::Leave(request) => reply(request, leave::perform(&*settings()?, *request)),
         Request::Forget(request) => {
             reply(request, forget::perform(&settings()?, environment, request, false).map(drop))

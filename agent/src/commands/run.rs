@@ -194,14 +194,15 @@ async fn serve(
     let (signal_tx, signal_requests) = mpsc::unbounded_channel();
     let weak_signal_tx = signal_tx.downgrade();
     let signal_listener = forward_signals(signals, signal_tx)?;
-    let factory = open_supervisor_factory(&settings, environment)?;
+    let log_filter = build_log_filter(&settings);
+    let factory = open_supervisor_factory(&settings, environment)?.with_log_filter(log_filter.clone());
 
     // The node's state. The reconciler publishes it, and every service reads it.
     let cache = RegistryCache::new(&settings);
     let status = ServiceStatusSenders::default();
     let outputs = ReconcilerOutputs {
         status_updates: watch::Sender::new(Arc::new(initial_node_status(&settings, &status))),
-        observed: watch::Sender::new(initial_observed_state(&settings, &cache, &status)),
+        observed: watch::Sender::new(initial_observed_state(&settings, &cache, &status, log_filter)),
         engine_pid: watch::Sender::new(None),
     };
     let (mut services, background_events) = Services::new(&settings, &outputs);
@@ -326,9 +327,7 @@ fn open_supervisor_factory(
     settings: &AgentSettings,
     environment: &ProcessEnv,
 ) -> CommandResult<SupervisorFactory> {
-    let factory =
-        SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, environment.child_env.clone())?;
-    Ok(factory.with_log_filter(build_log_filter(settings)))
+    Ok(SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, environment.child_env.clone())?)
 }
 
 /// Closes the ports once no load balancer sends connections to them, and NimsForest does not need this node.
@@ -417,12 +416,14 @@ fn initial_observed_state(
     settings: &AgentSettings,
     cache: &RegistryCache,
     status: &ServiceStatusSenders,
+    log_filter: ChildLogFilter,
 ) -> ObservedNodeState {
     let mut observed =
         ObservedNodeState { share: restore_cached_share(settings, cache), ..ObservedNodeState::default() };
     observed.network.firewall_start_blocker = steps::initial_firewall_start_blocker(settings);
     observed.network.tunnel = crate::node::ObservedTunnel::initial(settings);
     observed.nimsforest.failover_status = FailoverStatusReceiver(status.failover.subscribe());
+    observed.nimsforest.log_filter = log_filter;
     observed
 }
 

@@ -16,7 +16,8 @@
 //! exits, the standby server returns and the cycle repeats. Once it runs, the leaders of the streams that it writes to
 //! return to its node (`output_leaders`).
 //!
-//! Its events stay in a [`queue`] until it has finished them, which only its `internals` show. A [`planned_stop`] waits for
+//! Its events stay in a [`queue`] until it has finished them, which only its `internals` show. The [`operator`] can list and
+//! replay them. A [`planned_stop`] waits for
 //! that. `findings/nimsforest-changes.md` lists the changes to NimsForest that would make much of this unnecessary.
 
 pub mod client_port;
@@ -29,6 +30,7 @@ mod internals;
 mod leader_announcement;
 mod leader_evacuation;
 pub mod lease;
+pub(crate) mod operator;
 pub(crate) mod output_leaders;
 mod pending_leaders;
 pub mod plan;

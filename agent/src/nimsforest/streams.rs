@@ -254,7 +254,12 @@ pub(super) async fn ensure_streams_on(nats: &NatsClient, node: &str) -> NatsResu
 }
 
 /// Creates the stream `name` on `node` unless it exists.
-async fn ensure_stream_on(nats: &NatsClient, name: &str, config: &Value, node: &str) -> NatsResult<()> {
+pub(super) async fn ensure_stream_on(
+    nats: &NatsClient,
+    name: &str,
+    config: &Value,
+    node: &str,
+) -> NatsResult<()> {
     let attempt = async || {
         match hedge_request(|| fetch_stream(nats, name)).await? {
             Some(stream) if !stream.has_placement => return Ok(()),

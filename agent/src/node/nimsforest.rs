@@ -1,5 +1,8 @@
 //! The observed state of the NimsForest application on this node: its role, startup progress and past runs.
 
+pub mod event_life;
+pub mod ledger;
+pub mod outage;
 pub mod queue;
 pub mod role;
 pub mod runs;
@@ -11,6 +14,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use forest_core::health::NimsforestStartResult;
+use forest_host::supervisor::ChildLogFilter;
 
 use crate::config::AgentSettings;
 use crate::node::nimsforest::queue::EventQueueHandle;
@@ -30,6 +34,8 @@ pub struct ObservedNimsforest {
     pub runs: NimsforestRunHistory,
     /// Handle of the task that feeds NimsForest its events.
     pub queue: EventQueueHandle,
+    /// The filter of the engine's log, which knows its secrets and can postpone its rotation.
+    pub log_filter: ChildLogFilter,
     /// Status of the task that syncs NimsForest's store.
     pub store_sync: StoreSyncStatus,
     /// Handle of the service that accepts and delivers webhooks.

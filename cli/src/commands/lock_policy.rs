@@ -6,7 +6,7 @@ use super::Command;
 use super::backup::BackupCommand;
 use super::nested::{AuthCommand, NodeCommand, StreamCommand};
 use super::operator::{ForestOperatorCommand, OperatorCommand};
-use super::webhooks::WebhooksCommand;
+use super::queue::QueueCommand;
 
 use crate::share::operation_lock::LockPolicy;
 use crate::share::operation_lock::LockPolicy::{AtStart, Emergency, Never, OnDemand, TakeOver};
@@ -42,10 +42,8 @@ impl Command {
             Self::Stream(StreamCommand::Verify(args)) => {
                 unless(!args.repair || args.dry_run, "stream verify --repair")
             }
-            // Two of them at once would deliver a request twice.
-            Self::Webhooks(command) => {
-                unless(!matches!(command, WebhooksCommand::Deliver(_)), "webhooks deliver")
-            }
+            // Two of them at once would deliver a webhook twice.
+            Self::Queue(command) => unless(!matches!(command, QueueCommand::Replay(_)), "queue replay"),
             Self::User(command) => unless(command.is_read_only(), "user"),
             Self::Auth(AuthCommand::Operator(args)) => match &args.command {
                 OperatorCommand::Forest(command) if !args.dry_run => match command {
@@ -72,7 +70,6 @@ impl Command {
             | Self::Events(_)
             | Self::Notify(_)
             | Self::Open(_)
-            | Self::Parked(_)
             | Self::Logs(_)
             | Self::Ssh(_)
             | Self::Connect(_)

@@ -23,9 +23,9 @@ mod nested;
 mod notify;
 mod open;
 mod operator;
-mod parked;
 mod plant;
 mod promote;
+mod queue;
 mod read;
 mod rebalance;
 mod repair;
@@ -46,7 +46,6 @@ mod teardown;
 mod upgrade;
 mod user;
 mod verify;
-mod webhooks;
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -119,14 +118,11 @@ pub enum Command {
     Stream(nested::StreamCommand),
     /// Open a shell on a node, or run a command there
     Ssh(ssh::NodeShellArgs),
-    /// Show, replay or discard events that NimsForest could not finish
+    /// List, show, replay or discard NimsForest's events
     #[command(subcommand)]
-    Parked(parked::ParkedCommand),
+    Queue(queue::QueueCommand),
     /// Send a test notification and a heartbeat to the URLs in the spec
     Notify(notify::TestNotificationsArgs),
-    /// List, deliver or discard webhooks stored during a failover
-    #[command(subcommand)]
-    Webhooks(webhooks::WebhooksCommand),
 
     /// Show the load of a forest, or add nodes
     Grow(grow::GrowForestArgs),
@@ -215,15 +211,12 @@ async fn dispatch(command: Command, cx: &CliCommandContext<'_>) -> CommandResult
         Command::List => list::run(cx),
         Command::Status(args) => args.run_or_watch(cx).await,
         Command::Backup(command) => backup::run(&command, cx).boxed_local().await,
-        Command::Parked(command) => {
+        Command::Queue(command) => {
             cx.with_forest(command.forest(), Manage, |forest| command.run(forest, cx)).await
         }
         Command::Open(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Doctor(args) => cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx)).await,
         Command::Notify(args) => cx.with_forest(&args.forest, Manage, |forest| notify::run(forest, cx)).await,
-        Command::Webhooks(command) => {
-            cx.with_forest(command.forest(), Manage, |forest| command.run(forest, cx)).await
-        }
         Command::Events(args) => {
             cx.with_forest(&args.forest, Observe, |forest| args.run(forest, cx.ui)).await
         }

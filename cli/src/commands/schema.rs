@@ -99,17 +99,8 @@ const OUTPUT_SCHEMAS: &[NamedSchema] = &[
     output::<UserListOutput<'_>>("user-list", "morpheus user list"),
     output::<UserShowOutput<'_>>("user-show", "morpheus user show"),
     output::<notify::NotifyOutput>("notify", "morpheus notify"),
-    output::<agent::ParkedEventsOutput>("parked", "morpheus parked, forest-agent parked"),
+    output::<agent::QueueOutput>("queue", "morpheus queue, forest-agent queue"),
     output::<verify::VerifyOutput<'_>>("verify", "morpheus stream verify"),
-    output::<agent::WebhookDeliveryOutput>(
-        "webhooks-deliver",
-        "morpheus webhooks deliver, forest-agent webhooks deliver",
-    ),
-    output::<agent::WebhookDiscardOutput>(
-        "webhooks-discard",
-        "morpheus webhooks discard, forest-agent webhooks discard",
-    ),
-    output::<agent::WebhookListOutput>("webhooks-list", "morpheus webhooks list, forest-agent webhooks list"),
     output::<VersionOutput>("version", "morpheus version"),
     output::<BalancePlan>("balance-plan", "forest-agent rebalance, details of morpheus stream rebalance"),
     output::<agent::CheckOutput>("check", "forest-agent check"),

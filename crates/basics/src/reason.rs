@@ -456,14 +456,19 @@ reasons! {
     NimsforestRuntime = "nimsforest_runtime",
         "fix the reported error in forest.yaml or a file that it references, and deploy it with \
          `morpheus apply -f FILE`; if the node has its own files, run `sudo forest-agent restart` there";
-    /// NimsForest has logged that a script failed on an event, which it then drops. A sender can cause such a line.
-    NimsforestScriptError = "nimsforest_script_error",
-        "if the script should handle that event, fix it and deploy it with `morpheus apply -f FILE`; the warning ends a \
-         minute after the last such line";
-    /// NimsForest has logged that a nim failed or a reply was not sent, often because of a wrong key. It retries neither.
-    NimsforestEventFailed = "nimsforest_event_failed",
-        "fix the quoted cause; to replace a key or a token, export it, and run `morpheus env FOREST NAME` and \
-         `morpheus node restart FOREST`; the warning ends a minute after the last such line";
+    /// The AI service is down or refuses NimsForest's requests. The events that need it wait in order, and are tried again.
+    NimsforestAiUnavailable = "nimsforest_ai_unavailable",
+        "wait, because no event is lost; `morpheus queue list FOREST --state waiting` shows them";
+    /// Telegram is down or refuses NimsForest's replies. Their events wait in order, and are tried again.
+    NimsforestTelegramUnavailable = "nimsforest_telegram_unavailable",
+        "wait, because no event is lost; `morpheus queue list FOREST --state waiting` shows them";
+    /// NimsForest cannot write to HUMUS or to its log. Events wait in order, and are tried again.
+    NimsforestCannotWrite = "nimsforest_cannot_write",
+        "fix the problem of the disk or of HUMUS that `morpheus doctor FOREST` names; no event is lost";
+    /// Events wait on a subject that no tree watches. They expire after 24 hours.
+    NimsforestEventsUnwatched = "nimsforest_events_unwatched",
+        "make a tree of forest.yaml watch that subject, and deploy it with `morpheus apply -f FILE`; \
+         `morpheus queue list FOREST --state waiting` shows the events";
     /// Another process uses the port for NimsForest's webhooks or its management API.
     NimsforestPortTaken = "nimsforest_port_taken",
         "stop that process, or set NIMSFOREST_WEBHOOK_ADDR or NIMSFOREST_API to a free port (8225 cannot be changed), \
@@ -475,31 +480,32 @@ reasons! {
     /// NimsForest has refused webhooks that were stored during a failover, whose senders got status 202. They are kept
     /// for a day. Status 401 means that they are forged, or that a secret is wrong.
     NimsforestWebhooksRefused = "nimsforest_webhooks_refused",
-        "correct the source's secret or path if it is wrong, and run `morpheus webhooks deliver FOREST`; if they are \
-         forged, run `morpheus webhooks discard FOREST`";
+        "correct the source's secret or path if it is wrong, and run `morpheus queue replay FOREST`; if they are \
+         forged, find them with `morpheus queue list FOREST --state parked`, and discard them by id or source";
     /// Webhooks that were stored during a failover still wait, although NimsForest has been operational for a minute.
     NimsforestWebhooksWaiting = "nimsforest_webhooks_waiting",
-        "if their number does not fall, find NimsForest's error with `morpheus logs FOREST`; the agent keeps trying, unless \
-         you run `morpheus webhooks discard FOREST --waiting`";
-    /// A write of NimsForest to KV_SOIL got no response. NimsForest does not repeat it, so only HUMUS may have that task.
+        "if their number does not fall, find NimsForest's error with `morpheus logs FOREST`; the agent keeps \
+         trying";
+    /// A write of NimsForest to KV_SOIL has failed, as for a name that is no valid key. NimsForest does not repeat it, so
+    /// only HUMUS may have that task.
     NimsforestWriteLost = "nimsforest_write_lost",
-        "find the event in the engine's log, and send it again if SOIL lacks its result; the warning ends a minute after \
-         the last such write";
+        "fix the quoted cause, find the event with `morpheus queue list FOREST --state finished`, and replay it by its id; \
+         the warning ends a minute after the last such write";
     /// NimsForest has made no progress with an event for two minutes, often because a request to the AI service hangs. After
-    /// five minutes, the agent restarts it, and the event is repeated.
+    /// five minutes, the agent restarts it, and the event is repeated. The third time, the event is parked.
     NimsforestStalled = "nimsforest_stalled",
         "wait for that restart, or run `morpheus node restart FOREST`; if it happens again, find the last component that \
          got the event with `morpheus logs FOREST`";
-    /// Events were parked, because NimsForest cannot decode them, keeps exiting at them, or cannot store their results.
+    /// Events have failed, and were parked. They stay until you replay or discard them.
     NimsforestEventsParked = "nimsforest_events_parked",
-        "read them with `morpheus parked show FOREST`; then fix the cause and run `morpheus parked replay FOREST`, or run \
-         `morpheus parked discard FOREST`";
-    /// A command names an event that is not parked.
-    NotParked = "not_parked", "run `morpheus parked list FOREST` for the ids";
+        "read them with `morpheus queue show FOREST`; then fix the cause and run `morpheus queue replay FOREST`, or run \
+         `morpheus queue discard FOREST`";
+    /// A command names an event that is not stored under that id, or whose state does not allow the action.
+    EventUnknown = "event_unknown", "run `morpheus queue list FOREST` for the ids, which change with an event's state";
     /// RIVER has as many events as it may hold, and refuses further ones.
     NimsforestQueueFull = "nimsforest_queue_full",
-        "wait until NimsForest has caught up; `nats stream subjects RIVER` shows which events wait, and `nats stream purge \
-         RIVER --subject SUBJECT` deletes some";
+        "wait until NimsForest has caught up; `morpheus queue list FOREST` shows which events wait, and \
+         `morpheus queue discard FOREST --state waiting --source NAME` deletes those of one source";
     /// NimsForest's events do not stay stored until they are finished, so a stop or a crash can lose some.
     NimsforestMayLoseEvents = "nimsforest_may_lose_events",
         "upgrade every node with `morpheus upgrade FOREST --bundled-agent`, and run the build of NimsForest that \

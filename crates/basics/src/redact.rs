@@ -49,7 +49,7 @@ impl Redactor {
                 text = text.replace(secret.expose(), "***");
             }
         }
-        let text = mask_webhook_paths(&mask_url_passwords(&text));
+        let text = mask_bot_tokens(&mask_webhook_paths(&mask_url_passwords(&text)));
 
         if text == original {
             return None;
@@ -80,6 +80,20 @@ fn mask_webhook_paths(text: &str) -> String {
         for segment in path.trim_end_matches(',').split('/').filter(|segment| is_hard_to_guess(segment)) {
             output = output.replace(segment, "***");
         }
+    }
+    output
+}
+
+/// Replaces the token in each URL of Telegram's Bot API with `***`. NimsForest logs that URL when a connection fails, and
+/// forest.yaml can have a token that is no known secret.
+fn mask_bot_tokens(text: &str) -> String {
+    const TOKEN_LABEL: &str = "api.telegram.org/bot";
+    let mut parts = text.split(TOKEN_LABEL);
+    let mut output = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        output.push_str(TOKEN_LABEL);
+        output.push_str("***");
+        output.push_str(part.find(['/', ' ']).map_or("", |end| &part[end..]));
     }
     output
 }
@@ -133,6 +147,15 @@ fn is_partial_password(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unknown_token_in_a_url_of_telegram_is_masked() {
+        let line = br#"Post "https://api.telegram.org/bot1:canary/sendMessage": refused"#;
+
+        let redacted = Redactor::default().redact(line).unwrap();
+
+        assert_eq!(redacted, r#"Post "https://api.telegram.org/bot***/sendMessage": refused"#);
+    }
 
     #[test]
     fn log_redaction_masks_passwords_in_urls_and_leaves_other_text_unchanged() {

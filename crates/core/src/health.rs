@@ -36,8 +36,8 @@ pub use acme::{AcmeCertificateReport, AcmeFailure, AcmeReport};
 pub use backup::BackupHealthReport;
 pub use crash::EngineCrashReport;
 pub use events::{
-    ApplicationSummary, EventCounts, FinishedEvents, NimsforestEventsReport, NimsforestExitReport,
-    NimsforestFailure, ParkCause,
+    ApplicationSummary, ComponentResults, EventCounts, FinishedEvents, NimsforestEventsReport,
+    NimsforestExitReport, NimsforestFailure, ParkCause, SourceRefusals,
 };
 pub use jetstream::{JetStreamUsageReport, LowDiskReport};
 pub use monitoring::{

@@ -9,8 +9,7 @@ mod clients;
 mod commands;
 mod endpoints;
 mod messages;
-mod parked;
-mod webhooks;
+mod queue;
 
 use forest_basics::error::ReportedError;
 use forest_basics::reason::ReceivedReasonCode;
@@ -21,8 +20,7 @@ pub use clients::*;
 pub use commands::*;
 pub use endpoints::*;
 pub use messages::*;
-pub use parked::*;
-pub use webhooks::*;
+pub use queue::*;
 
 /// The output of a command or request that failed without a result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -33,9 +33,9 @@ use crate::backup::{BackupManifest, StoragePermissions};
 use crate::health::HealthReport;
 use crate::keys::NodePublicKey;
 use crate::output::{
-    CheckStateOutput, ClientListOutput, InstallOutput, JobReplayOutput, LeaveOutput, ParkedEventsOutput,
-    PinOutput, PromoteOutput, RejoinOutput, RemountOutput, SelfReportOutput, StreamReadOutput,
-    UninstallOutput, WebhookDeliveryOutput, WebhookDiscardOutput, WebhookListOutput,
+    CheckStateOutput, ClientListOutput, InstallOutput, JobReplayOutput, LeaveOutput, PinOutput,
+    PromoteOutput, QueueOutput, RejoinOutput, RemountOutput, SelfReportOutput, StreamReadOutput,
+    UninstallOutput,
 };
 use crate::signed_document::{SignedDocumentVersion, SignedForestDocument};
 use crate::spec::ForestSpec;
@@ -129,11 +129,8 @@ agent_requests! {
     "prepare_reboot/1": PrepareReboot -> (),
     "reboot/1": Reboot -> (),
     "test_notifications/1": TestNotifications -> Vec<String>,
-    "list_webhooks/1": ListWebhooks -> WebhookListOutput,
-    "deliver_webhooks/1": DeliverWebhooks -> WebhookDeliveryOutput,
-    "discard_webhooks/1": DiscardWebhooks -> WebhookDiscardOutput,
     "promote/1": Promote -> PromoteOutput,
-    "parked_events/1": ParkedEvents -> ParkedEventsOutput,
+    "queue_events/1": QueueEvents -> QueueOutput,
     "leave/1": Leave -> LeaveOutput,
     "forget/1": Forget -> (),
     "rejoin/1": Rejoin -> RejoinOutput,

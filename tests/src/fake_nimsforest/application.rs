@@ -17,9 +17,11 @@ use tokio::time::MissedTickBehavior;
 
 use super::goroutines::{self, Dispatcher, Goroutines};
 use super::library::{EmulatedGoClientError, EmulatedGoJetStreamClient};
+use super::script::EmulatedScript;
 use super::{log, print_line};
 
 const PAYMENT_LEAF: &str = "payment.completed";
+const WRONG_LAST_SEQUENCE: u64 = 10071;
 const BEAT_LEAF: &str = "dance.beat";
 /// The subjects that NimsForest's message handlers (nims) subscribe to.
 const LEAF_SUBJECTS: [&str; 6] =
@@ -34,12 +36,8 @@ pub(super) enum EmulatedTreeKind {
     Payment,
     /// The built-in tree for events that have a `type`.
     General,
-    /// A tree from `forest.yaml`. It publishes the payload on this subject, with the fields that its script sets.
-    Configured(String, Vec<(String, Value)>),
-    /// A tree from `forest.yaml` whose script ends the process at a payload with the field `exit`, and publishes the others.
-    Exiting(String),
-    /// A tree from `forest.yaml` that publishes the body of a webhook on this subject.
-    WebhookBody(String),
+    /// A tree from `forest.yaml`.
+    Configured { name: String, publishes: String, script: EmulatedScript },
 }
 
 /// The running application layer of the fake NimsForest.
@@ -161,33 +159,37 @@ impl FakeNimsforestApplication {
                 log(&format!(
                     "[PaymentTree] Parsed successful payment: customer={customer}, amount=10.00 usd"
                 ));
-                self.publish_leaf(PAYMENT_LEAF, "payment-tree", &json!({ "customer_id": customer })).await;
+                self.publish_leaf("Tree", PAYMENT_LEAF, "payment-tree", &json!({ "customer_id": customer }))
+                    .await;
+            }
+            (EmulatedTreeKind::Payment, event_type) => {
+                log(&format!(
+                    "[PaymentTree] Ignoring unhandled event type: {}",
+                    event_type.unwrap_or_default()
+                ));
             }
             (EmulatedTreeKind::General, Some(event_type)) => {
                 let subject = if event_type == "data.received" { event_type } else { "general.event" };
-                self.publish_leaf(subject, "general-tree", payload).await;
+                self.publish_leaf("Tree", subject, "general-tree", payload).await;
             }
-            (EmulatedTreeKind::Configured(subject, fields), _) => {
-                let mut output = payload.clone();
-                if let Some(object) = output.as_object_mut() {
-                    object.extend(fields.clone());
+            (EmulatedTreeKind::General, None) => log("[GeneralTree] ⚠️  No 'type' field in payload"),
+            (EmulatedTreeKind::Configured { name, publishes, script }, _) => {
+                log(&format!("[Tree:{name}] Processing data from river"));
+                match script.process(payload.clone()).await {
+                    Ok(output) => {
+                        self.drop_leaf(publishes, &format!("tree:{name}"), &output).await;
+                        log(&format!("[Tree:{name}] Dropped leaf to {publishes}"));
+                    }
+                    Err(err) => log(&format!("[Tree:{name}] Error in process(): {err}")),
                 }
-                self.publish_leaf(subject, "tree", &output).await;
             }
-            #[expect(clippy::disallowed_methods, reason = "NimsForest exits as abruptly")]
-            (EmulatedTreeKind::Exiting(_), _) if payload["exit"] == true => std::process::exit(1),
-            (EmulatedTreeKind::Exiting(subject), _) => self.publish_leaf(subject, "tree", payload).await,
-            (EmulatedTreeKind::WebhookBody(subject), _) => {
-                self.publish_leaf(subject, "tree", &payload["body"]).await;
-            }
-            (_, event_type) => log(&format!("[Tree] Ignoring an event of type {event_type:?}")),
         }
     }
 
-    /// Publishes a leaf as a built-in component does, which adds a line of its own to the log.
-    async fn publish_leaf(&self, subject: &str, source: &str, data: &Value) {
+    /// Publishes a leaf as a built-in component of this `kind` does, which adds a line of its own to the log.
+    async fn publish_leaf(&self, kind: &str, subject: &str, source: &str, data: &Value) {
         self.drop_leaf(subject, source, data).await;
-        log(&format!("[{source}] Dropped leaf: {subject}"));
+        log(&format!("[{kind}:{source}] Dropped leaf: {subject}"));
     }
 
     /// Publishes a leaf on core NATS.
@@ -230,10 +232,9 @@ impl FakeNimsforestApplication {
                     if !(leaf["source"].is_string() && leaf["ts"].is_string()) {
                         log(&format!("[Wind] Received invalid leaf from subject {}", message.subject));
                     } else if let Err(err) = app.run_nim(subject, &leaf["data"]).await {
-                        log(&format!(
-                            "[AfterSalesNim] Error handling {}: failed to publish compost: {err}",
-                            message.subject
-                        ));
+                        let nim =
+                            if subject.starts_with("payment.") { "AfterSalesNim" } else { "GeneralNim" };
+                        log(&format!("[{nim}] Error handling {}: {err}", message.subject));
                     }
                 }
             });
@@ -241,29 +242,44 @@ impl FakeNimsforestApplication {
         Ok(())
     }
 
-    async fn run_nim(&self, subject: &str, data: &Value) -> Result<(), EmulatedGoClientError> {
+    async fn run_nim(&self, subject: &str, data: &Value) -> anyhow::Result<()> {
         if subject != PAYMENT_LEAF {
             let entity = format!("event-{}", Timestamp::now().as_nanosecond());
-            return self.write_to_humus("general-nim", &entity, &json!({ "id": entity, "data": data })).await;
+            self.write_to_humus("general-nim", &entity, &json!({ "id": entity, "data": data })).await?;
+            log(&match subject {
+                "payment.failed" => {
+                    format!("[AfterSalesNim] Created urgent task for failed payment: {entity}")
+                }
+                "data.received" => format!("[GeneralNim] 💾 Created data record: {entity}"),
+                "status.update" => format!("[GeneralNim] 💾 Updated entity {entity}"),
+                "notification.required" => format!("[GeneralNim] 💾 Queued notification: {entity}"),
+                _ => format!("[GeneralNim] 💾 Archived general event: {entity}"),
+            });
+            return Ok(());
         }
+        anyhow::ensure!(
+            !data["amount"].is_string(),
+            "failed to unmarshal payment: json: cannot unmarshal string into Go struct field PaymentCompleted.amount"
+        );
         let customer = data["customer_id"].as_str().unwrap_or_default();
         log(&format!("[AfterSalesNim] Processing completed payment: customer={customer}, amount=10.00 usd"));
         let id = format!("task-{customer}-{}", Timestamp::now().as_second());
         let task = json!({ "id": id, "customer_id": customer, "type": "followup", "status": "pending" });
         self.write_to_humus("aftersales-nim", &id, &task).await?;
         log(&format!("[AfterSalesNim] Created followup task: {id}"));
-        self.publish_leaf("followup.required", "aftersales-nim", data).await;
+        self.publish_leaf("Nim", "followup.required", "aftersales-nim", data).await;
         Ok(())
     }
 
-    async fn write_to_humus(
-        &self,
-        nim: &str,
-        entity: &str,
-        data: &Value,
-    ) -> Result<(), EmulatedGoClientError> {
+    async fn write_to_humus(&self, nim: &str, entity: &str, data: &Value) -> anyhow::Result<()> {
         let compost = json!({ "entity": entity, "action": "create", "data": data, "nim": nim }).to_string();
-        self.library.publish(&format!("humus.{nim}.create"), HeaderMap::new(), compost.into_bytes()).await?;
+        let result = self
+            .library
+            .publish(&format!("humus.{nim}.create"), HeaderMap::new(), compost.into_bytes())
+            .await;
+        result.map_err(|err| {
+            anyhow!("failed to compost task: nim {nim} failed to compost: failed to publish compost: {err}")
+        })?;
         log(&format!("[Humus] Composted: nim={nim}, entity={entity}, action=create"));
         log(&format!("[Nim:{nim}] Composted: entity={entity}, action=create"));
         Ok(())
@@ -286,12 +302,24 @@ impl FakeNimsforestApplication {
                 let mut headers = HeaderMap::new();
                 headers.insert("Nats-Expected-Last-Subject-Sequence", "0");
                 let subject = format!("$KV.SOIL.{entity}");
-                match app.library.publish(&subject, headers, compost["data"].to_string().into_bytes()).await {
+                let is_valid =
+                    |character: char| character.is_ascii_alphanumeric() || "-/_=.".contains(character);
+                let result = if entity.chars().all(is_valid) {
+                    app.library.publish(&subject, headers, compost["data"].to_string().into_bytes()).await
+                } else {
+                    Err(EmulatedGoClientError::Other("invalid key".to_owned()))
+                };
+                match result {
                     Ok(()) => {
                         log(&format!("[Soil] Buried new entity: {entity}"));
                         log(&format!("[Decomposer] Created entity: {entity}"));
                     }
-                    Err(err) => log(&format!("[Decomposer] Error processing compost of {entity}: {err}")),
+                    Err(err) => {
+                        let exists =
+                            matches!(err, EmulatedGoClientError::Api { code: WRONG_LAST_SEQUENCE, .. });
+                        let detail = if exists { ": key exists" } else { "" };
+                        log(&format!("[Decomposer] Error processing compost of {entity}: {err}{detail}"));
+                    }
                 }
                 app.reply(&message, "+ACK").await;
             }

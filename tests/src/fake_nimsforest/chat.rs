@@ -9,6 +9,8 @@
 //! | `HANG` | The nim never finishes, and handles no further leaf. |
 //! | `SEND_DELAY=SECONDS` | The songbird takes that long. |
 
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use async_nats::SubscribeError;
@@ -20,6 +22,12 @@ use super::record::NimsforestEventLogWriter;
 use super::{goroutines, log};
 use crate::anthropic::{FakeAnthropic, RETIRED_MODEL};
 
+/// The file in the data directory with the status that the AI service gives every request, if it has one.
+pub const AI_STATUS_FILE: &str = "fake-ai-status";
+/// The file in the data directory that makes Telegram refuse connections while it says `true`.
+pub const TELEGRAM_DOWN_FILE: &str = "fake-telegram-down";
+/// The only key that the AI service refuses.
+pub const WRONG_API_KEY: &str = "sk-ant-mistyped";
 /// The time that a call of the AI service or of Telegram takes, unless the message sets another.
 const DEFAULT_DELAY: Duration = Duration::from_millis(50);
 
@@ -47,6 +55,7 @@ pub(super) struct TreehouseConfig {
 #[serde(default)]
 pub(super) struct SongbirdConfig {
     listens: String,
+    bot_token: String,
 }
 
 /// Starts a nim that answers each leaf with the leaf's own text.
@@ -54,7 +63,9 @@ pub(super) async fn start_nim(
     application: &FakeNimsforestApplication,
     name: &str,
     config: &NimConfig,
+    data_dir: &Path,
 ) -> Result<(), SubscribeError> {
+    let status_file = data_dir.join(AI_STATUS_FILE);
     let mut leaves = application.catch_leaves(&config.subscribes, goroutines::NIM).await?;
     log(&format!(
         "[Nim:{name}] Started - subscribes: {}, publishes: {}",
@@ -68,7 +79,7 @@ pub(super) async fn start_nim(
         let mut service = FakeAnthropic::default();
         while let Some(message) = leaves.next().await {
             let leaf = serde_json::from_slice(&message.payload).unwrap_or_default();
-            answer(&application, &mut service, &name, &config, &leaf).await;
+            answer(&application, &mut service, &name, &config, &status_file, &leaf).await;
         }
     });
     Ok(())
@@ -79,6 +90,7 @@ async fn answer(
     service: &mut FakeAnthropic,
     name: &str,
     config: &NimConfig,
+    status_file: &Path,
     leaf: &Value,
 ) {
     let source = leaf["source"].as_str().unwrap_or_default();
@@ -94,10 +106,16 @@ async fn answer(
     let chat_id = message["chat"]["id"].to_string();
     let reply = json!({ "platform": "telegram", "chat_id": chat_id, "text": text });
     let model = std::env::var("ANTHROPIC_MODEL").unwrap_or(RETIRED_MODEL.to_owned());
-    let output: Value = match service.answer(&model, &reply) {
+    let has_wrong_key = std::env::var("ANTHROPIC_API_KEY").is_ok_and(|key| key == WRONG_API_KEY);
+    let answer = match fs::read_to_string(status_file).unwrap_or_default().parse() {
+        Ok(status) => Err((status, json!({"type": "error"}))),
+        Err(_) if has_wrong_key => Err((401, json!({"type": "error"}))),
+        Err(_) => service.answer(&model, &reply).map_err(|body| (404, body)),
+    };
+    let output: Value = match answer {
         Ok(answer) => serde_json::from_str(&answer).unwrap_or_else(|_| json!({ "response": answer })),
-        Err(body) => {
-            let cause = format!("claude API request failed with status 404: {body}");
+        Err((status, body)) => {
+            let cause = format!("claude API request failed with status {status}: {body}");
             return log(&format!("[Nim:{name}] Error processing: error calling brain: {cause}"));
         }
     };
@@ -139,6 +157,7 @@ pub(super) async fn start_songbird(
     application: &FakeNimsforestApplication,
     name: &str,
     config: &SongbirdConfig,
+    data_dir: &Path,
     event_log: &NimsforestEventLogWriter,
 ) -> Result<(), SubscribeError> {
     let mut leaves = application.catch_leaves(&config.listens, goroutines::SONGBIRD).await?;
@@ -146,6 +165,8 @@ pub(super) async fn start_songbird(
 
     let name = name.to_owned();
     let event_log = event_log.clone();
+    let down_file = data_dir.join(TELEGRAM_DOWN_FILE);
+    let url = format!("https://api.telegram.org/bot{}/sendMessage", config.bot_token);
     tokio::task::spawn(async move {
         while let Some(message) = leaves.next().await {
             let leaf: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
@@ -156,6 +177,12 @@ pub(super) async fn start_songbird(
             let chat_id = leaf["data"]["chat_id"].as_str().unwrap_or_default();
             imitate_call(leaf["data"]["text"].as_str().unwrap_or_default(), "SEND_DELAY=").await;
 
+            if fs::read_to_string(&down_file).is_ok_and(|text| text == "true") {
+                let cause =
+                    format!("failed to send request: Post {url:?}: dial tcp: connect: connection refused");
+                log(&format!("[TelegramSongbird] {name}: Failed to send message: {cause}"));
+                continue;
+            }
             event_log.record_reply(chat_id);
             log(&format!("[TelegramSongbird] {name}: Chirped to chat {chat_id}"));
         }

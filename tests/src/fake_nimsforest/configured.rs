@@ -21,6 +21,7 @@ use super::application::{EmulatedTreeKind, FakeNimsforestApplication, observer_e
 use super::chat::{self, NimConfig, SongbirdConfig, TreehouseConfig};
 use super::fault::InjectedNimsforestFault;
 use super::record::NimsforestEventLogWriter;
+use super::script::EmulatedScript;
 use super::settings::FakeNimsforestConfig;
 use super::{log, print_line};
 
@@ -92,7 +93,7 @@ pub(super) async fn start(
     let webhooks = start_webhooks(settings, &config, application).await;
     let started = async {
         start_trees(settings, &config, config_dir, application).await?;
-        start_subscribers(&config, application, event_log).await
+        start_subscribers(&config, &settings.jetstream_dir, application, event_log).await
     };
     if let Err(err) = started.await {
         webhooks.iter().for_each(JoinHandle::abort);
@@ -148,8 +149,10 @@ async fn start_trees(
 ) -> anyhow::Result<()> {
     for (name, tree) in &config.trees {
         let script = config_dir.join(&tree.script);
-        let kind = match load_script(&script, &tree.publishes) {
-            Ok(kind) => kind,
+        let kind = match EmulatedScript::load(&script) {
+            Ok(script) => {
+                EmulatedTreeKind::Configured { name: name.clone(), publishes: tree.publishes.clone(), script }
+            }
             Err(err) => {
                 let script = script.display();
                 log(&format!(
@@ -172,6 +175,7 @@ async fn start_trees(
 
 async fn start_subscribers(
     config: &NimsforestConfigFile,
+    data_dir: &Path,
     application: &FakeNimsforestApplication,
     event_log: &NimsforestEventLogWriter,
 ) -> anyhow::Result<()> {
@@ -179,34 +183,12 @@ async fn start_subscribers(
         chat::start_treehouse(application, name, treehouse).await?;
     }
     for (name, nim) in &config.nims {
-        chat::start_nim(application, name, nim).await?;
+        chat::start_nim(application, name, nim, data_dir).await?;
     }
     for (name, songbird) in &config.songbirds {
-        chat::start_songbird(application, name, songbird, event_log).await?;
+        chat::start_songbird(application, name, songbird, data_dir, event_log).await?;
     }
     Ok(())
-}
-
-/// Reads the Lua script of a tree that publishes on `subject`. The fake has no interpreter. It knows the lines
-/// `input.NAME = NUMBER`, `if input.exit then os.exit(1) end` and `return input.body`, and takes unbalanced parentheses as a
-/// syntax error.
-fn load_script(path: &Path, subject: &str) -> anyhow::Result<EmulatedTreeKind> {
-    let text = std::fs::read_to_string(path).map_err(|err| anyhow!("failed to read script: {err}"))?;
-    anyhow::ensure!(text.matches('(').count() == text.matches(')').count(), "syntax error");
-    if text.starts_with("os.exit(1)") {
-        #[expect(clippy::disallowed_methods, reason = "NimsForest exits as abruptly")]
-        std::process::exit(1);
-    }
-    if text.contains("if input.exit then os.exit(1) end") {
-        return Ok(EmulatedTreeKind::Exiting(subject.to_owned()));
-    }
-    if text.contains("return input.body") {
-        return Ok(EmulatedTreeKind::WebhookBody(subject.to_owned()));
-    }
-    let assignments = text.lines().filter_map(|line| line.trim().strip_prefix("input.")?.split_once(" = "));
-    let fields =
-        assignments.filter_map(|(name, value)| Some((name.to_owned(), value.parse::<Value>().ok()?)));
-    Ok(EmulatedTreeKind::Configured(subject.to_owned(), fields.collect()))
 }
 
 /// Starts the sources that publish to RIVER at an interval. Unless a tree watches their subject, RIVER is never empty.

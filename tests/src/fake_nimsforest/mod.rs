@@ -38,6 +38,7 @@ mod monitor;
 pub(crate) mod real_program;
 mod record;
 mod registry;
+mod script;
 mod server;
 mod settings;
 
@@ -46,6 +47,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+pub use chat::{AI_STATUS_FILE, TELEGRAM_DOWN_FILE, WRONG_API_KEY};
 use settings::FakeNimsforestConfig;
 
 /// The version that the fake reports. A real release reports its tag, and only a plain build reports `dev`.

@@ -343,18 +343,15 @@ fn sample_rpc_requests_and_messages_are_understood() {
     let requests = parse_lines::<AnyAgentRequest>("0.1/wire/rpc-requests.jsonl");
     let AnyAgentRequest::Upgrade(upgrade) = &requests[0] else { panic!("{:?}", requests[0]) };
     assert_eq!(upgrade.restart.wait, Duration::from_mins(1));
-    assert!(matches!(parse_lines("0.2/wire/rpc-requests.jsonl")[0], AnyAgentRequest::ParkedEvents(_)));
 
     let messages = parse_lines::<RpcMessage<CheckStateOutput>>("0.1/wire/rpc-messages.jsonl");
     assert!(matches!(messages.last(), Some(RpcMessage::Result(CheckStateOutput { format_version: 1, .. }))));
 }
 
 #[test]
-fn sample_requests_for_stored_webhooks_are_understood() {
-    let requests = parse_lines::<AnyAgentRequest>("0.2/wire/webhook-rpc-requests.jsonl");
-    assert!(
-        matches!(requests.last(), Some(AnyAgentRequest::DiscardWebhooks(request)) if request.includes_waiting)
-    );
+fn sample_request_for_nimsforests_events_is_understood() {
+    let requests = parse_lines::<AnyAgentRequest>("0.3/wire/queue-rpc-requests.jsonl");
+    assert!(matches!(&requests[..], [AnyAgentRequest::QueueEvents(request)] if request.ids.len() == 3));
 }
 
 #[test]

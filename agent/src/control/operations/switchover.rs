@@ -13,7 +13,7 @@ use super::ControlOperation;
 use crate::config::AgentSettings;
 use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
-use crate::servers::engine::nimsforest::stream_names::WEBHOOK_STREAM;
+use crate::servers::engine::nimsforest::stream_names::{HISTORY_STREAM, WEBHOOK_STREAM};
 
 /// Interval between queries of the successor's health, which this node's status does not show.
 const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -114,10 +114,13 @@ async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
 }
 
 /// Returns the first other node that has a current replica of every NimsForest stream. Not all of them exist in every
-/// forest, and NimsForest does not need the stored webhooks.
+/// forest, and NimsForest needs neither the stored webhooks nor the history.
 fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node: &str) -> Option<String> {
     let has_all_replicas = |node: &String| {
-        let mut needed = stream_state.streams.iter().filter(|stream| stream.name != WEBHOOK_STREAM);
+        let mut needed = stream_state
+            .streams
+            .iter()
+            .filter(|stream| ![WEBHOOK_STREAM, HISTORY_STREAM].contains(&stream.name.as_str()));
         needed.all(|stream| stream.has_current_replica_on(node))
     };
     let first = stream_state.streams.first()?;

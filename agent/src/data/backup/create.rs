@@ -25,7 +25,7 @@ use super::sink::{EncryptedSnapshotSink, FileCreator, SnapshotTarget, write_whol
 use super::{interrupted_fault, open_target, server_access};
 use crate::config::AgentSettings;
 use crate::servers::engine::nimsforest::stream_names::{
-    HELD, HUMUS, LEASE_STREAM, RIVER, SOIL, WEBHOOK_STREAM,
+    HELD, HISTORY_STREAM, HUMUS, LEASE_STREAM, RIVER, SOIL, WEBHOOK_STREAM,
 };
 
 /// Maximum time that an operator's backup waits for another one, such as a scheduled one that has little to copy.
@@ -251,8 +251,9 @@ impl BackupRequest<'_> {
     /// Returns the streams to back up, in groups that must be copied one after the other.
     async fn select_streams(&self, nats: &NatsClient) -> Result<Vec<Vec<BackupCandidate>>, Fault> {
         // A restored leader lease would name a node of another time or forest. Only this forest's nodes can read the stored
-        // webhooks, and a restore would deliver them again.
-        let mut groups = snapshot::list_backup_candidates(nats, &[LEASE_STREAM, WEBHOOK_STREAM]).await?;
+        // webhooks, and a restore would deliver them again. The history would make every backup new, and expires within a day.
+        let mut groups =
+            snapshot::list_backup_candidates(nats, &[LEASE_STREAM, WEBHOOK_STREAM, HISTORY_STREAM]).await?;
         let exists = |name: &String| groups.iter().flatten().any(|stream| stream.name == *name);
         if let Some(unknown) = self.streams.iter().find(|name| !exists(name)) {
             return Err(Fault::new(Reason::StreamUnknown, format!("stream {unknown} does not exist")));

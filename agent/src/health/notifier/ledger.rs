@@ -4,7 +4,8 @@
 //!   seen in 6 rounds ──► pending ──accepted──► firing ──absent for 6 rounds in a row, and accepted──► resolved
 //! ```
 //!
-//! An exit of NimsForest is over when it is seen. It is pending at once, and is forgotten instead of resolved.
+//! An exit of NimsForest is over when it is seen. It is pending at once, and is forgotten instead of resolved. A lost write
+//! is never resolved either, because no later one makes up for it.
 
 use std::collections::BTreeMap;
 
@@ -30,6 +31,10 @@ fn is_exit(record: &NotifiedProblem) -> bool {
     record.problem.reason.known() == Some(Reason::NimsforestExited)
 }
 
+fn is_never_resolved(record: &NotifiedProblem) -> bool {
+    is_exit(record) || record.problem.reason.known() == Some(Reason::NimsforestWriteLost)
+}
+
 /// The problems that this node has seen recently.
 #[derive(Default)]
 pub(super) struct ProblemSightings {
@@ -48,8 +53,12 @@ impl ProblemSightings {
     /// Records one round. Short breaks do not reset the count, so a node that keeps crashing is one lasting problem.
     pub(super) fn record(&mut self, problems: BTreeMap<String, ForestProblem>, is_command_running: bool) {
         self.rounds += 1;
-        let added = if is_command_running { 1 } else { MAINTENANCE_ROUNDS / CONFIRMATION_ROUNDS };
         for (id, problem) in problems {
+            let is_about_events =
+                |reason: Reason| reason.holds_events_back() || reason == Reason::NimsforestWriteLost;
+            let may_be_maintenance =
+                is_command_running && !problem.reason.known().is_some_and(is_about_events);
+            let added = if may_be_maintenance { 1 } else { MAINTENANCE_ROUNDS / CONFIRMATION_ROUNDS };
             let weight = self.by_id.get(&id).map_or(0, |seen| seen.weight).saturating_add(added);
             self.by_id.insert(id, Sighting { problem, last_round: self.rounds, weight });
         }
@@ -92,7 +101,7 @@ impl NotificationLedger {
             let age = Timestamp::now().duration_since(record.changed_at);
             match record.stage {
                 NotificationStage::Resolved => age < RESOLVED_TTL,
-                NotificationStage::Firing if is_exit(record) => age < EXIT_TTL,
+                NotificationStage::Firing if is_never_resolved(record) => age < EXIT_TTL,
                 _ => true,
             }
         });
@@ -124,7 +133,7 @@ impl NotificationLedger {
         let due = self.problems.iter().filter_map(|(id, record)| {
             let stage = match record.stage {
                 NotificationStage::Pending => NotificationStage::Firing,
-                NotificationStage::Firing if !is_exit(record) && has_ended(id, &record.problem) => {
+                NotificationStage::Firing if !is_never_resolved(record) && has_ended(id, &record.problem) => {
                     NotificationStage::Resolved
                 }
                 _ => return None,
@@ -157,6 +166,7 @@ mod tests {
         ledger: NotificationLedger,
         is_webhook_down: bool,
         is_command_running: bool,
+        reason: Option<Reason>,
     }
 
     impl Sender {
@@ -165,7 +175,7 @@ mod tests {
             let mut sent = Vec::new();
             for round in rounds.chars() {
                 let problem = ForestProblem {
-                    reason: Reason::StoreFull.into(),
+                    reason: self.reason.unwrap_or(Reason::StoreFull).into(),
                     nodes: Vec::new(),
                     message: String::new(),
                     remedy: String::new(),
@@ -225,6 +235,19 @@ mod tests {
         let mut sender = Sender { is_command_running: true, ..Sender::default() };
         assert_eq!(sender.run(&"x".repeat(59)), []);
         assert_eq!(sender.run("x"), [Firing]);
+    }
+
+    #[test]
+    fn running_command_does_not_delay_the_notification_of_parked_events() {
+        let reason = Some(Reason::NimsforestEventsParked);
+        let mut sender = Sender { is_command_running: true, reason, ..Sender::default() };
+        assert_eq!(sender.run("xxxxxx"), [Firing]);
+    }
+
+    #[test]
+    fn lost_write_is_never_resolved() {
+        let mut sender = Sender { reason: Some(Reason::NimsforestWriteLost), ..Sender::default() };
+        assert_eq!(sender.run("xxxxxx............"), [Firing]);
     }
 
     #[test]

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use forest_basics::reason::Reason;
+use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 use forest_core::diagnosis::suggested_command::adapt_commands;
 use forest_core::diagnosis::{
     Diagnosis, ForestReach, ForestState, Problem, ProblemSubject, Remedy, diagnose,
 };
-use forest_core::health::{ForestProblem, NimsforestExitReport};
+use forest_core::health::{ForestProblem, HealthCheckName, NimsforestExitReport};
 use forest_core::streams::{InventoryCompleteness, StreamHealthReport, StreamProblem};
 
 /// Seconds that an agent needs after a start or a reload to find the problems of its checks and its backups again.
@@ -171,6 +171,15 @@ impl<'a> NotifierRound<'a> {
     /// Returns whether [`Self::problems`] would list `problem` if it still existed. Otherwise its absence is no recovery.
     pub(super) fn would_show(&self, id: &str, problem: &ForestProblem) -> bool {
         let Self { state, diagnosis, has_broken_link } = self;
+        // The state of the events moves with NimsForest, so it does not matter which node has reported the problem.
+        if problem.reason.known().is_some_and(Reason::holds_events_back) {
+            let mut counting = state
+                .reports()
+                .filter(|report| report.checks[HealthCheckName::EngineProcess].status != HealthStatus::Fail);
+            return counting
+                .any(|report| report.nimsforest_events.as_ref().is_some_and(|it| it.waiting.is_some()));
+        }
+
         let is_unobserved = state.nodes.iter().any(|node| {
             let has_no_report = node.observation.report().is_none() || state.is_down(node);
             has_no_report
@@ -222,7 +231,6 @@ fn lacks_names(problem: &StreamProblem) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use forest_basics::reason::HealthStatus;
     use forest_core::health::{HealthReport, NimsforestEventsReport, NimsforestStartResult};
     use forest_core::streams::RemedyFacts;
 
@@ -270,6 +278,26 @@ mod tests {
         assert!(remedy.contains("`nats consumer rm JOBS 19 --no-context --server "), "{remedy}");
         assert!(crowded.problems().contains_key("consumer_stuck") && !crowded.would_show(ID, &notified));
         assert!(!recovered.problems().contains_key(ID) && recovered.would_show(ID, &notified));
+    }
+
+    #[test]
+    fn outage_is_not_resolved_while_no_node_counts_the_events() {
+        let node_status = status_with_supplied_certificate(80);
+        let reason = Reason::NimsforestAiUnavailable;
+        let problem = ForestProblem {
+            reason: reason.into(),
+            nodes: Vec::new(),
+            message: String::new(),
+            remedy: String::new(),
+        };
+        let would_show = |waiting| {
+            let nimsforest_events = Some(NimsforestEventsReport { waiting, ..Default::default() });
+            let report = HealthReport { nimsforest_events, ..full_report(&node_status) };
+            NotifierRound::new(forest_state(&node_status, [("grove-node-1", Some(&report))].into_iter()))
+                .would_show(reason.code(), &problem)
+        };
+
+        assert!(would_show(Some(0)) && !would_show(None));
     }
 
     #[test]

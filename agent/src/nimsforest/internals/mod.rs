@@ -1,4 +1,4 @@
-//! Finds out when NimsForest has finished its work. Everything that the feeder knows about NimsForest's internals is here,
+//! Finds out when NimsForest has finished its work, and with what outcome. Everything that the feeder knows about NimsForest's internals is here,
 //! as of commit e437216.
 //!
 //! NimsForest passes work on as messages on core NATS, through one connection to its embedded server. The Go client runs
@@ -12,12 +12,15 @@
 //!
 //! The first ping returns when the client has queued every counted message, and the second when the server has counted
 //! everything that the handlers had published. If the goroutines were idle and the counters are equal, no work is left.
-//! [`completion`] makes that decision, for the part of NimsForest that a tree can reach ([`wiring`]).
+//! [`completion`] makes that decision, for the part of NimsForest that a tree can reach ([`wiring`]). The
+//! outcome is only in the log, from which [`trail`] reads it.
 
 pub(super) mod completion;
+mod outcome_lines;
 mod stacks;
 #[cfg(test)]
 mod tests;
+pub(super) mod trail;
 pub(super) mod wiring;
 
 use std::collections::BTreeMap;
@@ -42,7 +45,6 @@ use self::completion::{CompletionTracker, WorkStatus};
 use self::stacks::Dispatcher;
 pub(super) use self::stacks::HandlerKind;
 use self::wiring::Reach;
-use crate::servers::engine::nimsforest::log_patterns::message_of;
 
 /// The name of NimsForest's own connection.
 pub(super) const CLIENT_NAME: &str = "nimsforest-internal";
@@ -52,6 +54,8 @@ const INBOX_PREFIX: &str = "_INBOX.";
 const BEAT_SUBJECT: &str = "dance.beat";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which the subscriptions of a sample count as current.
+const SUBSCRIPTIONS_TTL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number of messages that the server has sent to NimsForest, by the subject of the subscription.
@@ -130,27 +134,25 @@ impl Sampler {
         Ok(sampler)
     }
 
-    /// Returns a sample that was begun at `earliest` or later. It waits until `due` for one that another caller takes, so
-    /// that all callers see the moment at which a handler is idle between two batches.
+    /// Returns `reach`, unless NimsForest now has a subscription that it does not explain.
+    pub(super) async fn confirm<'a>(&self, reach: &'a Reach) -> anyhow::Result<&'a Reach> {
+        let latest = self.latest.borrow().clone().filter(|(time, _)| time.elapsed() < SUBSCRIPTIONS_TTL);
+        Ok(match latest {
+            Some((_, sample)) => reach.given(sample.after.keys()),
+            None => reach.given(self.read_counters().await?.keys()),
+        })
+    }
+
+    /// Returns a sample that was begun at `earliest` or later. It may be another caller's, so that all callers see the moment
+    /// at which a handler is idle between two batches.
     ///
     /// The ping goes to `inbox`. Its reply waits for the messages that are queued there, so there should be none.
-    pub(super) async fn next(
-        &self,
-        earliest: Instant,
-        due: Instant,
-        inbox: Option<&str>,
-    ) -> anyhow::Result<(Instant, Arc<Sample>)> {
-        let mut updates = self.latest.subscribe();
-        let is_new =
-            |latest: &Option<(Instant, _)>| latest.as_ref().is_some_and(|(time, _)| *time >= earliest);
-        let _ = timeout_at(due, async { drop(updates.wait_for(is_new).await) }).await;
-
+    pub(super) async fn next(&self, earliest: Instant, inbox: &str) -> anyhow::Result<Arc<Sample>> {
         let _turn = self.turn.lock().await;
-        if let Some(latest) = self.latest.borrow().clone().filter(|(time, _)| *time >= earliest) {
-            return Ok(latest);
+        if let Some((_, sample)) = self.latest.borrow().clone().filter(|(time, _)| *time >= earliest) {
+            return Ok(sample);
         }
-        let begun_at = Instant::now();
-        Ok((begun_at, self.take(begun_at, inbox).await?))
+        self.take(Instant::now(), Some(inbox)).await
     }
 
     async fn take(&self, begun_at: Instant, inbox: Option<&str>) -> anyhow::Result<Arc<Sample>> {
@@ -229,20 +231,4 @@ pub(super) fn has_usable_payload(message: &[u8]) -> bool {
 /// Returns whether a tree's `reply` to an event says that it cannot decode it.
 pub(super) fn is_rejection(reply: &[u8]) -> bool {
     reply.starts_with(b"-NAK")
-}
-
-/// Returns the kind of nim whose write to `HUMUS` has failed according to the log `line`. NimsForest never repeats one.
-pub(super) fn find_failed_write(line: &str) -> Option<HandlerKind> {
-    let (component, text) = message_of(line).strip_prefix('[')?.split_once("] ")?;
-    if !text.contains("failed to publish compost: ") {
-        return None;
-    }
-
-    if text.starts_with("Error handling ") {
-        Some(HandlerKind::BuiltInNim)
-    } else if component.starts_with("Nim:") && text.starts_with("Warning: failed to record to humus") {
-        Some(HandlerKind::Nim)
-    } else {
-        None
-    }
 }

@@ -6,7 +6,7 @@ use super::completion::{CompletionTracker, WorkStatus};
 use super::stacks::DispatcherState;
 use super::wiring::{MAX_BATCH_SIZE, Reach, Wiring};
 use super::*;
-use crate::nimsforest::forest_yaml::ForestYaml;
+use forest_core::nimsforest::forest_yaml::ForestYaml;
 
 const IDLE: &str = include_str!("recordings/idle.txt");
 const CHAT: &str = include_str!("recordings/chat.txt");
@@ -119,38 +119,24 @@ fn subscription_that_the_configuration_does_not_explain_may_have_any_work() {
 }
 
 #[test]
-fn tree_gets_single_events_if_they_can_reach_an_outside_service_or_it_is_unknown() {
+fn tree_gets_single_events_if_they_can_reach_an_outside_service_or_their_way_is_unclear() {
     let followup = "nims: {mail: {subscribes: followup.*, publishes: mail.out}}";
     let template = "trees: {a: {watches: a, publishes: x}}\n\
                     treehouses: {b: {subscribes: x, publishes: 'song.{kind}'}}\n\
                     songbirds: {c: {listens: song.telegram.>}}";
+    let diamond = "trees: {a: {watches: a, publishes: x}}\n\
+                   treehouses: {b: {subscribes: x, publishes: payment.failed}, c: {subscribes: x, publishes: payment.failed}}";
 
-    assert_eq!(reach(CONFIG, PAYMENTS).batch_size(), MAX_BATCH_SIZE);
-    for (config, tree) in
-        [(CONFIG, CHATS), (CONFIG, "river.other"), (followup, PAYMENTS), (template, "river.a")]
-    {
-        assert_eq!(reach(config, tree).batch_size(), 1, "{tree} in {config}");
-    }
-}
-
-#[test]
-fn failed_write_is_attributed_to_its_kind_of_nim() {
-    let cause = "failed to publish compost: nats: timeout";
-    for (message, expected) in [
-        (
-            "[AfterSalesNim] Error handling payment.completed: failed to compost task",
-            Some(HandlerKind::BuiltInNim),
-        ),
-        ("[Nim:triage] Warning: failed to record to humus", Some(HandlerKind::Nim)),
-        ("[GeneralNim] Processing data from: [Nim] Error handling x", None),
+    assert_eq!(reach(CONFIG, PAYMENTS).max_batch_size(), MAX_BATCH_SIZE);
+    for (config, tree) in [
+        (CONFIG, CHATS),
+        (CONFIG, "river.other"),
+        (followup, PAYMENTS),
+        (template, "river.a"),
+        (diamond, "river.a"),
     ] {
-        assert_eq!(
-            find_failed_write(&format!("2027/01/05 09:00:00 {message}: {cause}")),
-            expected,
-            "{message}"
-        );
+        assert_eq!(reach(config, tree).max_batch_size(), 1, "{tree} in {config}");
     }
-    assert_eq!(find_failed_write("[AfterSalesNim] Error handling payment.failed: invalid JSON"), None);
 }
 
 #[test]

@@ -4,114 +4,104 @@
 use std::collections::BTreeSet;
 
 use forest_core::nats::subjects::subjects_overlap;
-use forest_core::streams::BUILT_IN_SUBJECTS;
+use forest_core::nimsforest::built_in::{BUILT_IN_NIMS, BUILT_IN_TREES, BuiltInComponent};
+use forest_core::nimsforest::forest_yaml::{Component, ComponentKind, ForestYaml};
 
 use super::HandlerKind;
-use crate::nimsforest::forest_yaml::ForestYaml;
 
 /// Number of events that a tree gets at once, unless they cause calls to outside services.
 pub(in crate::nimsforest) const MAX_BATCH_SIZE: usize = 32;
 
-/// The subjects on which each tree of [`BUILT_IN_SUBJECTS`] publishes.
-const BUILT_IN_TREE_OUTPUTS: [&[&str]; 2] = [
-    &["payment.completed", "payment.failed"],
-    &["data.received", "status.update", "notification.required", "general.event"],
-];
-/// The subscriptions of the built-in nims, each with the subjects on which its handler publishes.
-const BUILT_IN_NIMS: [(&str, &[&str]); 6] = [
-    ("payment.completed", &["followup.required", "email.send"]),
-    ("payment.failed", &["followup.required"]),
-    ("data.received", &["data.processed"]),
-    ("status.update", &[]),
-    ("notification.required", &["notification.send.immediate"]),
-    ("general.>", &[]),
-];
-
-#[derive(Debug, Clone)]
-struct Component {
-    kind: HandlerKind,
-    input: String,
+/// One subscription of a component. It handles one message at a time, in the order of their arrival.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::nimsforest) struct Stage {
+    pub(super) kind: HandlerKind,
+    /// The name under which the component logs.
+    pub(super) name: String,
+    /// Its name in reports, which no other stage has.
+    pub(in crate::nimsforest) label: String,
+    /// The filter of the subjects that it receives.
+    pub(in crate::nimsforest) input: String,
     outputs: Vec<String>,
 }
 
-impl Component {
-    fn new<'a>(kind: HandlerKind, input: &str, outputs: impl IntoIterator<Item = &'a str>) -> Self {
-        Self { kind, input: input.to_owned(), outputs: outputs.into_iter().map(to_filter).collect() }
+impl Stage {
+    fn built_in(kind: HandlerKind, component: BuiltInComponent) -> Self {
+        let outputs = component.outputs.iter().copied().map(str::to_owned).collect();
+        Self {
+            kind,
+            name: component.name.to_owned(),
+            label: component.label(),
+            input: component.input.to_owned(),
+            outputs,
+        }
     }
-}
 
-/// Returns a filter that matches every subject which `template` can become. A value for `{field}` may contain dots.
-fn to_filter(template: &str) -> String {
-    if !template.contains('{') {
-        return template.to_owned();
+    fn configured(component: Component<'_>) -> Self {
+        let kind = match component.kind {
+            ComponentKind::Tree => HandlerKind::Tree,
+            ComponentKind::Treehouse => HandlerKind::Treehouse,
+            ComponentKind::Nim => HandlerKind::Nim,
+            ComponentKind::Songbird => HandlerKind::Songbird,
+        };
+        let label = component.label();
+        let outputs = Vec::from_iter(component.output);
+        Self { kind, name: component.name.to_owned(), label, input: component.input, outputs }
     }
-    let literal = template.split('.').take_while(|token| !token.contains('{'));
-    literal.chain([">"]).collect::<Vec<_>>().join(".")
+
+    fn calls_outside_service(&self) -> bool {
+        matches!(self.kind, HandlerKind::Nim | HandlerKind::Songbird)
+    }
+
+    fn feeds(&self, other: &Self) -> bool {
+        self.outputs.iter().any(|output| subjects_overlap(&other.input, output))
+    }
 }
 
 /// NimsForest's components, and the subjects that connect them.
 #[derive(Debug, Clone)]
 pub(in crate::nimsforest) struct Wiring {
-    trees: Vec<Component>,
-    subscribers: Vec<Component>,
+    trees: Vec<Stage>,
+    subscribers: Vec<Stage>,
 }
 
 impl Wiring {
     /// Returns the built-in components, and those of `config`.
     pub(in crate::nimsforest) fn new(config: &ForestYaml) -> Self {
-        let mut trees = Vec::new();
-        for (filter, outputs) in BUILT_IN_SUBJECTS.into_iter().zip(BUILT_IN_TREE_OUTPUTS) {
-            trees.push(Component::new(HandlerKind::Tree, filter, outputs.iter().copied()));
-        }
-        for tree in config.trees() {
-            trees.push(Component::new(HandlerKind::Tree, &tree.filter(), [tree.publishes.as_str()]));
-        }
+        let trees = BUILT_IN_TREES.map(|tree| Stage::built_in(HandlerKind::Tree, tree));
+        let nims = BUILT_IN_NIMS.map(|nim| Stage::built_in(HandlerKind::BuiltInNim, nim));
+        let all = trees.into_iter().chain(nims).chain(config.components().into_iter().map(Stage::configured));
 
-        let mut subscribers = Vec::new();
-        for (input, outputs) in BUILT_IN_NIMS {
-            subscribers.push(Component::new(HandlerKind::BuiltInNim, input, outputs.iter().copied()));
-        }
-        for (kind, section) in
-            [(HandlerKind::Treehouse, &config.treehouses), (HandlerKind::Nim, &config.nims)]
-        {
-            for it in section.iter().flat_map(|section| section.values()) {
-                subscribers.push(Component::new(kind, &it.subscribes, [it.publishes.as_str()]));
-            }
-        }
-        for songbird in config.songbirds.iter().flat_map(|section| section.values()) {
-            subscribers.push(Component::new(HandlerKind::Songbird, &songbird.listens, []));
-        }
+        let (trees, subscribers) = all.partition(|stage| stage.kind == HandlerKind::Tree);
         Self { trees, subscribers }
+    }
+
+    /// Returns the stages that several trees may share.
+    pub(in crate::nimsforest) fn subscribers(&self) -> &[Stage] {
+        &self.subscribers
     }
 
     /// Returns the part of NimsForest that the events of the tree with the subject filter `tree` can reach.
     pub(in crate::nimsforest) fn reach(&self, tree: &str) -> Reach {
         let Some(tree) = self.trees.iter().find(|known| known.input == tree) else { return Reach::AllNims };
 
-        let mut unreached: Vec<_> = self.subscribers.iter().collect();
-        let mut reached = Vec::new();
-        let mut outputs: Vec<_> = tree.outputs.iter().collect();
-        while let Some(output) = outputs.pop() {
-            for component in unreached.extract_if(.., |component| subjects_overlap(&component.input, output))
-            {
-                outputs.extend(&component.outputs);
-                reached.push(component);
-            }
+        let mut unreached = self.subscribers.clone();
+        let mut stages = vec![tree.clone()];
+        let mut visited = 0;
+        while let Some(stage) = stages.get(visited).cloned() {
+            stages.extend(unreached.extract_if(.., |other| stage.feeds(other)));
+            visited += 1;
         }
-
-        Reach::Known {
-            kinds: reached.iter().map(|component| component.kind).collect(),
-            subjects: reached.iter().map(|component| component.input.clone()).collect(),
-            other_subjects: unreached.iter().map(|component| component.input.clone()).collect(),
-        }
+        Reach::Known { stages, other_subjects: unreached.into_iter().map(|stage| stage.input).collect() }
     }
 }
 
 /// The part of NimsForest whose work must be finished.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::nimsforest) enum Reach {
-    /// The handlers of these kinds, and the subscriptions to these subjects. The remaining components subscribe to the others.
-    Known { kinds: BTreeSet<HandlerKind>, subjects: BTreeSet<String>, other_subjects: BTreeSet<String> },
+    /// A tree, followed by the subscribers that it reaches. Each comes after one that feeds it. The remaining components
+    /// subscribe to the other subjects.
+    Known { stages: Vec<Stage>, other_subjects: BTreeSet<String> },
     /// Every component that an event can reach through core NATS.
     AllNims,
     /// The trees and the decomposer too.
@@ -119,20 +109,47 @@ pub(in crate::nimsforest) enum Reach {
 }
 
 impl Reach {
-    /// Returns the number of events that the tree gets at once. A call to an outside service is slow, and should not be
-    /// repeated.
-    pub(in crate::nimsforest) fn batch_size(&self) -> usize {
-        if self.has_kind(HandlerKind::Nim) || self.has_kind(HandlerKind::Songbird) {
+    /// Returns the stages, or none if they are not known.
+    pub(in crate::nimsforest) fn stages(&self) -> &[Stage] {
+        match self {
+            Self::Known { stages, .. } => stages,
+            Self::AllNims | Self::Everything => &[],
+        }
+    }
+
+    /// Returns the known stages that follow the tree.
+    pub(in crate::nimsforest) fn subscribers(&self) -> &[Stage] {
+        self.stages().get(1..).unwrap_or_default()
+    }
+
+    /// Returns the number of events that the tree may get at once. A call to an outside service is slow, and should not be
+    /// repeated. If two stages feed a third, the order of its outcomes does not show their events.
+    pub(in crate::nimsforest) fn max_batch_size(&self) -> usize {
+        let stages = self.stages();
+        let needs_single_events = |stage: &Stage| {
+            stage.calls_outside_service() || stages.iter().filter(|other| other.feeds(stage)).count() > 1
+        };
+        if stages.is_empty() || self.subscribers().iter().any(needs_single_events) {
             1
         } else {
             MAX_BATCH_SIZE
         }
     }
 
-    /// Returns whether the handlers of `kind` may have some of the work.
-    pub(in crate::nimsforest) fn has_kind(&self, kind: HandlerKind) -> bool {
+    /// Returns whether the work may resume at `stage` after an outage, instead of at the tree. Scripts can pass state around a
+    /// nim, which another event may change meanwhile. So it resumes at a nim only if a task would otherwise be repeated.
+    pub(in crate::nimsforest) fn can_resume_at(&self, stage: &Stage) -> bool {
+        match stage.kind {
+            HandlerKind::Songbird => true,
+            HandlerKind::Nim => self.has_kind(HandlerKind::BuiltInNim),
+            _ => false,
+        }
+    }
+
+    /// Returns whether the handlers of `kind` may have some of the work that a tree has passed on.
+    pub(super) fn has_kind(&self, kind: HandlerKind) -> bool {
         match self {
-            Self::Known { kinds, .. } => kinds.contains(&kind),
+            Self::Known { .. } => self.subscribers().iter().any(|stage| stage.kind == kind),
             Self::AllNims => {
                 !matches!(kind, HandlerKind::Tree | HandlerKind::Decomposer | HandlerKind::Source)
             }
@@ -142,7 +159,7 @@ impl Reach {
 
     pub(super) fn has_subject(&self, subject: &str) -> bool {
         match self {
-            Self::Known { subjects, .. } => subjects.contains(subject),
+            Self::Known { .. } => self.subscribers().iter().any(|stage| stage.input == subject),
             Self::AllNims | Self::Everything => true,
         }
     }
@@ -150,8 +167,8 @@ impl Reach {
     /// Returns the reach in a NimsForest with these `subscriptions`. One that the wiring does not explain belongs to another
     /// build or was added through the management API, so any event may go anywhere.
     pub(super) fn given<'a>(&self, mut subscriptions: impl Iterator<Item = &'a String>) -> &Self {
-        let Self::Known { subjects, other_subjects, .. } = self else { return self };
-        let is_explained = |subject: &String| subjects.contains(subject) || other_subjects.contains(subject);
+        let Self::Known { other_subjects, .. } = self else { return self };
+        let is_explained = |subject: &String| self.has_subject(subject) || other_subjects.contains(subject);
         if subscriptions.all(is_explained) { self } else { &Self::AllNims }
     }
 }

@@ -43,6 +43,7 @@ pub async fn prepare_start(
     share: &ObservedShare,
 ) -> NatsResult<()> {
     streams::ensure_streams_on(nats, settings.node.as_str()).await?;
+    super::history::prepare_stream(nats, settings.node.as_str()).await;
     Poller::new(STEP_TIMEOUT, POLL_INTERVAL).until(|| convert(nats, settings, share)).await
 }
 

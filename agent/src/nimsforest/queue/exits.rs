@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::time::round_to_seconds;
-use forest_core::health::{NimsforestExitReport, ParkCause};
+use forest_core::health::NimsforestExitReport;
 use forest_host::supervisor::{ChildProcessPhase, ChildProcessStatus};
 use jiff::Timestamp;
-use rustix::process::Signal;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::context::NodeContext;
+use crate::node::nimsforest::queue::RunEnd;
 
 /// Time after the agent's start in which a run of NimsForest is taken to succeed one that ended while no agent ran.
 const RECOVERY_TIME: Duration = Duration::from_mins(2);
@@ -56,8 +56,8 @@ pub async fn follow_exits(context: NodeContext, mut engine: watch::Receiver<Chil
             }
             Some(_) => {
                 let unplanned = crash.as_ref().filter(|crash| known_crash.as_ref() != Some(crash));
-                let is_own_exit = unplanned.is_some_and(|exit| exit.signal != Some(Signal::KILL.as_raw()));
-                let repeated = queue.end_run(is_own_exit.then_some(ParkCause::Exits));
+                let repeated =
+                    queue.end_run(if unplanned.is_some() { RunEnd::Exited } else { RunEnd::Stopped });
                 if let Some(exit) = unplanned {
                     queue.record_exit(exit_report(node, &describe_cause(exit), Some(repeated)));
                 }

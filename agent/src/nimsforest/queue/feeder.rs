@@ -3,27 +3,33 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
 use forest_core::streams::BUILT_IN_SUBJECTS;
+use forest_host::supervisor::ChildLogFilter;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use serde_json::Value;
-use tokio::sync::{RwLock, watch};
+use tokio::sync::{Mutex, watch};
+use tokio::time::timeout;
 
-use super::conversion;
+use super::running_tree::RunningTree;
 use super::tree::TreeFeeder;
+use super::turns::Turns;
 use super::upkeep::QueueUpkeep;
+use super::{conversion, history};
 use crate::context::NodeContext;
 use crate::nimsforest::forest_yaml::ForestYaml;
 use crate::nimsforest::installed_config;
 use crate::nimsforest::internals::Sampler;
 use crate::nimsforest::internals::wiring::Wiring;
 use crate::nimsforest::streams::{self, RIVER};
+use crate::node::ObservedNodeState;
 use crate::node::nimsforest::queue::EventQueueHandle;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
@@ -35,14 +41,17 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which they are checked again after that. The cause may have been an overloaded machine.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Maximum time for which events wait for the stored ledger.
+const LEDGER_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// The way in which the end of an event's work is found.
 #[derive(Clone)]
 pub(super) enum Completion {
     /// That is not known yet.
     Unknown,
     Observed(Arc<Sampler>),
-    /// This build of NimsForest cannot be observed, so an event counts as finished once its tree has it.
-    Acknowledged,
+    /// This build of NimsForest cannot be observed, so the work counts as ended once its log shows all outcomes.
+    Logged,
 }
 
 /// The state that the feeders of all trees share.
@@ -53,8 +62,10 @@ pub(super) struct FedProcess<'a> {
     pub(super) nats: NatsClient,
     pub(super) queue: EventQueueHandle,
     pub(super) completion: watch::Sender<Completion>,
-    /// Shared by the open batches, and taken exclusively by an event that must be fed alone.
-    pub(super) company: RwLock<()>,
+    pub(super) turns: Turns,
+    pub(super) log_filter: ChildLogFilter,
+    /// Whether the store has room for finished events.
+    has_room_for_history: AtomicBool,
 }
 
 /// Feeds the operational NimsForest process `pid`, whose client port is `address`.
@@ -71,15 +82,46 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
     };
     Box::pin(conversion::await_queue(&nats, context)).await;
 
-    let completion = watch::Sender::new(Completion::Unknown);
-    let process = FedProcess { pid, context, nats, queue, completion, company: RwLock::default() };
+    let ObservedNodeState { share, nimsforest, .. } = context.observed.borrow().clone();
+    let text = installed_config::read(Arc::clone(&context.settings), share).await;
+    let config = text.as_deref().and_then(ForestYaml::parse);
+    // After a partial start, no component of forest.yaml runs.
+    let running = config.as_ref().filter(|_| !nimsforest.runs.is_partial_start());
+    let wiring = Wiring::new(running.unwrap_or(&ForestYaml::default()));
+
+    let process = FedProcess {
+        pid,
+        context,
+        nats,
+        queue,
+        completion: watch::Sender::new(Completion::Unknown),
+        turns: Turns::new(&wiring),
+        log_filter: nimsforest.log_filter,
+        has_room_for_history: AtomicBool::new(true),
+    };
+    let (loaded_tx, loaded) = tokio::sync::oneshot::channel();
+    let keep_ledger = async {
+        history::load_ledger(&process.nats, &process.queue).await;
+        // The trees may have stopped waiting.
+        let _ = loaded_tx.send(());
+        history::keep_ledger_stored(&process.nats, &process.queue).await
+    };
+    let feed_trees = async {
+        let _ = timeout(LEDGER_TIMEOUT, loaded).await;
+        process.feed_trees(&wiring, config.as_ref()).await
+    };
     tokio::select! {
         never = process.check_assumptions() => never,
-        never = process.feed_trees() => never,
+        never = keep_ledger => never,
+        never = feed_trees => never,
     }
 }
 
 impl FedProcess<'_> {
+    pub(super) fn keeps_history(&self) -> bool {
+        self.has_room_for_history.load(Ordering::Relaxed)
+    }
+
     /// Sets [`Self::completion`] whenever it is unknown, and keeps trying to observe a NimsForest that could not be.
     async fn check_assumptions(&self) -> ! {
         let connect = || Sampler::connect(&self.nats, self.context.settings.listen.monitor);
@@ -92,7 +134,7 @@ impl FedProcess<'_> {
                         self.queue.set_risk(Some(format!("the agent cannot follow its work: {err:#}")));
                     }
                 }
-                self.completion.send_replace(Completion::Acknowledged);
+                self.completion.send_replace(Completion::Logged);
                 Poller::without_timeout(RECHECK_INTERVAL).pause().await;
                 result = connect().await;
             };
@@ -105,12 +147,8 @@ impl FedProcess<'_> {
         }
     }
 
-    async fn feed_trees(&self) -> ! {
-        let share = self.context.observed.borrow().share.clone();
-        let text = installed_config::read(Arc::clone(&self.context.settings), share).await;
-        let config = text.as_deref().and_then(ForestYaml::parse);
-        let wiring = Wiring::new(config.as_ref().unwrap_or(&ForestYaml::default()));
-        let mut upkeep = QueueUpkeep::new(&self.nats, &self.queue, config.as_ref());
+    async fn feed_trees(&self, wiring: &Wiring, config: Option<&ForestYaml>) -> ! {
+        let mut upkeep = QueueUpkeep::new(&self.nats, &self.queue, config);
 
         let mut known_observers = BTreeSet::new();
         let mut trees = FuturesUnordered::new();
@@ -128,12 +166,23 @@ impl FedProcess<'_> {
                 known_observers.insert(name);
                 upkeep.keep(&filter);
                 if !is_partial || BUILT_IN_SUBJECTS.contains(&filter.as_str()) {
-                    trees.push(TreeFeeder::new(self, wiring.reach(&filter), filter, inbox).run());
+                    let reach = wiring.reach(&filter);
+                    let tree = RunningTree {
+                        process: self,
+                        reach,
+                        filter: filter.clone(),
+                        inbox,
+                        notices: Mutex::default(),
+                    };
+                    trees.push(TreeFeeder::new(tree, filter, self.queue.clone()).run());
                 }
             }
 
             let keep_up = async {
                 upkeep.run().await;
+                if let Some(has_room) = upkeep.make_room(self.context.settings.listen.monitor).await {
+                    self.has_room_for_history.store(has_room, Ordering::Relaxed);
+                }
                 Poller::without_timeout(UPKEEP_INTERVAL).pause().await;
             };
             tokio::select! {

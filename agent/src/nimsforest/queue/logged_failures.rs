@@ -1,4 +1,4 @@
-//! Remembers the last error that NimsForest has logged about an event. The warning about it ends after a short time.
+//! Remembers the last error that NimsForest has logged about a task in `HUMUS`. The warning about it ends after a short time.
 
 use forest_host::supervisor::ChildProcessStatus;
 use tokio::sync::watch;
@@ -15,7 +15,7 @@ pub async fn follow_logged_failures(context: NodeContext, mut engine: watch::Rec
         let new_lines: Vec<_> = lines.iter().filter(|line| !known_lines.contains(*line)).cloned().collect();
         if let Some(fault) = configured_engine(&context.settings).find_warnings(&new_lines).into_iter().next()
         {
-            queue.record_failure(fault.message);
+            queue.update(|ledger| ledger.record_failure(fault.message));
         }
         known_lines = lines;
     }

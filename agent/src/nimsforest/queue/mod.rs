@@ -4,22 +4,25 @@
 //! `RIVER` therefore stores events under another subject, which NimsForest's own consumers do not match.
 //!
 //! ```text
-//!   river.X ──► stored as queued.river.X ──► a batch goes to its tree ──► the work is finished ──► deleted
+//!   river.X ──► stored as queued.river.X ──► a batch goes to its tree ──► finished or ignored ──► the history
 //!                    ▲                                  │
-//!                    └───── replayed ◄───── parked ◄────┘ undecodable, or three failed attempts
+//!                    └───── replayed ◄───── parked ◄────┘ the event has failed
 //! ```
 //!
-//! The [`feeder`] runs one loop for each tree. All lasting state is in the stream, so after any stop the next run begins
+//! The [`feeder`] runs one loop for each tree. All lasting state is in streams, so after any stop the next run begins
 //! with the oldest event. [`conversion`] gives a stream of release 0.1 this form.
 
 pub(crate) mod conversion;
 pub(crate) mod exits;
 pub(super) mod feeder;
+pub(super) mod history;
 pub(crate) mod holding;
 pub(crate) mod logged_failures;
-pub(crate) mod parked;
-mod store;
+pub(super) mod parked;
+mod running_tree;
+pub(super) mod store;
 mod tree;
+mod turns;
 pub(crate) mod upkeep;
 
 use std::time::Duration;
@@ -34,9 +37,9 @@ use crate::context::NodeContext;
 /// The subjects on which events are published.
 const EVENT_SUBJECTS: &str = "river.>";
 /// Precedes the subject of an event that waits.
-const QUEUED_PREFIX: &str = "queued.";
+pub(super) const QUEUED_PREFIX: &str = "queued.";
 /// Precedes the cause and the subject of a parked event.
-const PARKED_PREFIX: &str = "_FOREST_AGENT.parked.";
+pub(super) const PARKED_PREFIX: &str = "_FOREST_AGENT.parked.";
 /// Precedes the subject of an event in the notice that it has been stored.
 const NOTICE_PREFIX: &str = "_FOREST_AGENT.queued.";
 /// The key of a stream's configuration that keeps events from NimsForest's consumers.
@@ -59,6 +62,11 @@ pub async fn await_stream(context: NodeContext) {
 /// Returns whether `RIVER` with this `config` keeps its events from NimsForest's consumers.
 fn is_queue(config: &StreamConfig) -> bool {
     config.other.contains_key(TRANSFORM_KEY)
+}
+
+/// Returns whether `RIVER` with this `config` refuses events while it has `count` of them.
+pub(super) fn is_full(config: &StreamConfig, count: u64) -> bool {
+    u64::try_from(config.max_msgs).is_ok_and(|limit| limit > 0 && count >= limit)
 }
 
 /// Changes the configuration that NimsForest gives `RIVER` to that of a queue.

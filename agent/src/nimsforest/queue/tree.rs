@@ -1,56 +1,77 @@
-//! Feeds one of NimsForest's trees. It has at most one batch of events, which stay stored until their work is finished.
+//! Decides what one of NimsForest's trees gets next, and what becomes of each event. All I/O is behind [`Tree`].
 //!
-//! An attempt fails if NimsForest exits by itself, or logs that it could not write a result. The culprit is not known then, so
-//! an event with two failed attempts is fed alone, and a third parks it.
+//! The tree has at most one batch. An event that stays after an attempt is tried again before any later one, so an outage
+//! keeps their order. The one exception is a server error that lasts. A single event may cause it, which shows only when a
+//! later event succeeds.
 
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::Context as _;
-use async_nats::{Request, Subscriber};
+use bytes::Bytes;
+use forest_basics::time::doubling_delay;
 use forest_basics::wait::Poller;
-use forest_core::health::ParkCause;
-use forest_core::streams::format_count;
-use futures::future::try_join_all;
-use futures::{FutureExt as _, StreamExt as _};
-use tokio::time::{Instant, timeout};
+use forest_core::health::{ComponentResults, ParkCause};
+use tokio::time::Instant;
 
-use super::feeder::{Completion, FedProcess};
-use super::store::{EventStore, StoredEvent};
-use super::{NOTICE_PREFIX, QUEUED_PREFIX, parked};
-use crate::host::state_file::StateFileKind;
-use crate::nimsforest::internals::completion::{CompletionTracker, WorkStatus};
-use crate::nimsforest::internals::wiring::Reach;
-use crate::nimsforest::internals::{self, ConnectionLost, Sampler};
-use crate::nimsforest::streams::{self, HUMUS};
-use crate::servers::engine::log_cursor::LogCursor;
+use super::store::StoredEvent;
+use crate::nimsforest::internals::trail::Verdict;
+use crate::node::nimsforest::event_life::{Ending, EventFailure, EventLife, EventObservation};
+use crate::node::nimsforest::ledger::EventId;
+use crate::node::nimsforest::outage::{Outage, OutageKind};
+use crate::node::nimsforest::queue::EventQueueHandle;
 
-/// Numbers of failed attempts at which an event is fed alone, and at which it is parked.
-const FEED_ALONE_THRESHOLD: u32 = 2;
-const PARK_THRESHOLD: u32 = 3;
 /// Interval at which the stream is read from its beginning. That finds the events that could not be parked, that an earlier
 /// leader lacked, or whose notice was lost.
-const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay before a batch is fed again after a failed write.
-const FAILED_WRITE_DELAY: Duration = Duration::from_secs(2);
-/// Limits of the time between two samples. Each one stops NimsForest for some milliseconds.
-const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
-const MAX_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
+/// Limits of the delay before an event is tried again. With Telegram's timeout, the longest makes a minute.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Time for which a server error must last before a later event may overtake the one that gets it.
+const OVERTAKING_DELAY: Duration = Duration::from_mins(3);
+/// Time that a batch should take, so that a slow tree neither delays a stop nor repeats much after one.
+const BATCH_DURATION: Duration = Duration::from_secs(2);
+/// Number of failed events that may wait in a full stream before the tree gets no more. Each takes room in the ledger.
+const MAX_UNPARKED_EVENTS: usize = 100;
+/// Maximum number of events whose leaves are kept in memory for their next attempt.
+const MAX_RESUMABLE_EVENTS: usize = 64;
 
-/// The result of an attempt at a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outcome {
-    Finished,
-    WriteFailed,
+/// A message that one component has passed to the next.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Leaf {
+    pub(super) subject: String,
+    pub(super) payload: Bytes,
 }
 
-pub(super) struct TreeFeeder<'a> {
-    process: &'a FedProcess<'a>,
-    reach: Reach,
-    /// The subjects that the tree watches.
-    filter: String,
-    /// The subject on which it takes events.
-    inbox: String,
+/// The result of an attempt at a batch.
+#[derive(Debug, Default)]
+pub(super) struct Attempt {
+    /// The verdict on each event, or `None` if NimsForest cannot decode it.
+    pub(super) verdicts: Vec<Option<Verdict>>,
+    pub(super) results: BTreeMap<String, ComponentResults>,
+    /// The leaves with which the work on a single event can resume after an outage.
+    pub(super) unhandled_leaves: Vec<Leaf>,
+    /// The time for which NimsForest has had the batch.
+    pub(super) duration: Duration,
+}
+
+/// One tree of a running NimsForest, with its events in the stream.
+pub(super) trait Tree {
+    /// Returns the number of events that it may get at once.
+    fn max_batch_size(&self) -> usize;
+    /// Returns its first `limit` events from the sequence number `first_seq` on.
+    async fn read(&self, first_seq: u64, limit: usize) -> anyhow::Result<Vec<StoredEvent>>;
+    /// Waits until it may have a new event, for at most [`RESCAN_INTERVAL`].
+    async fn wait_for_event(&self);
+    /// Opens the `batch`, hands it over, and waits for the end of its work. If there are `leaves`, they take the place of the
+    /// batch's only event.
+    async fn attempt(&self, batch: &[StoredEvent], leaves: &[Leaf]) -> anyhow::Result<Attempt>;
+    /// Takes events that are finished or ignored out of the queue.
+    async fn remove(&self, events: &[(&StoredEvent, Ending)]);
+    async fn park(&self, event: &StoredEvent, failure: &EventFailure) -> anyhow::Result<()>;
 }
 
 /// The feeder's place in the stream.
@@ -59,252 +80,250 @@ struct Position {
     rescanned_at: Instant,
     /// Events before `next_seq` that have been read, and not fed yet.
     unfed: Vec<StoredEvent>,
+    /// Number of events before `next_seq` that could not be parked.
+    unparked_count: usize,
 }
 
 impl Position {
     fn at_beginning() -> Self {
-        Self { next_seq: 1, rescanned_at: Instant::now(), unfed: Vec::new() }
+        Self { next_seq: 1, rescanned_at: Instant::now(), unfed: Vec::new(), unparked_count: 0 }
+    }
+
+    fn add(&mut self, events: Vec<StoredEvent>) {
+        self.next_seq = events.last().map_or(self.next_seq, |last| last.seq + 1);
+        self.unfed.extend(events);
     }
 }
 
-impl<'a> TreeFeeder<'a> {
-    pub(super) fn new(process: &'a FedProcess<'a>, reach: Reach, filter: String, inbox: String) -> Self {
-        Self { process, reach, filter, inbox }
+/// The event at which an outage has paused the tree.
+#[derive(Clone, Copy)]
+struct Blocked {
+    event: EventId,
+    since: Instant,
+    /// The sequence number of the last event that has tried to overtake it.
+    last_overtaker: u64,
+}
+
+pub(super) struct TreeFeeder<T> {
+    tree: T,
+    /// The subjects that the tree watches.
+    filter: String,
+    queue: EventQueueHandle,
+    batch_size: usize,
+    position: Position,
+    blocked: Option<Blocked>,
+    /// The leaves with which an event's work resumes, so that an outage of Telegram costs only one answer.
+    resumable: BTreeMap<EventId, Vec<Leaf>>,
+}
+
+impl<T: Tree> TreeFeeder<T> {
+    pub(super) fn new(tree: T, filter: String, queue: EventQueueHandle) -> Self {
+        let position = Position::at_beginning();
+        Self { tree, filter, queue, batch_size: 1, position, blocked: None, resumable: BTreeMap::new() }
     }
 
-    pub(super) async fn run(self) -> ! {
-        let poller = Poller::without_timeout(RETRY_INTERVAL);
+    pub(super) async fn run(mut self) -> ! {
         loop {
-            let Err(err) = self.feed_until_error().await;
-            tracing::debug!(tree = self.filter, "failed to feed a tree; retrying: {err:#}");
-            poller.pause().await;
-        }
-    }
-
-    fn store(&self) -> EventStore<'_> {
-        EventStore::river(&self.process.nats)
-    }
-
-    async fn feed_until_error(&self) -> anyhow::Result<!> {
-        let mut notices =
-            self.process.nats.client().subscribe(format!("{NOTICE_PREFIX}{}", self.filter)).await?;
-        let mut position = Position::at_beginning();
-        let mut time_per_event = Duration::ZERO;
-
-        loop {
-            if position.unfed.is_empty() {
-                if position.rescanned_at.elapsed() >= RESCAN_INTERVAL {
-                    position = Position::at_beginning();
-                }
-                self.read_next(&mut position, &mut notices).await?;
-            }
-            if position.unfed.is_empty() {
-                let _ = timeout(RESCAN_INTERVAL, notices.next()).await;
-                continue;
-            }
-
-            let (batch, failed_attempts) = self.take_batch(&mut position.unfed);
-            let reads_ahead = batch.len() > 1
-                && position.unfed.is_empty()
-                && position.rescanned_at.elapsed() < RESCAN_INTERVAL;
-            let read_ahead = async {
-                if reads_ahead {
-                    // The next iteration repeats a read that fails.
-                    let _ = self.read_next(&mut position, &mut notices).await;
-                }
-            };
-            let (outcome, ()) =
-                tokio::join!(self.attempt(batch, failed_attempts, &mut time_per_event), read_ahead);
-
-            if outcome? == Outcome::WriteFailed {
-                self.wait_for_humus().await;
-                position = Position::at_beginning();
+            if let Err(err) = self.feed_next().await {
+                tracing::debug!(tree = self.filter, "failed to feed a tree; retrying: {err:#}");
+                self.start_over_after(RETRY_INTERVAL).await;
             }
         }
     }
 
-    async fn read_next(&self, position: &mut Position, notices: &mut Subscriber) -> anyhow::Result<()> {
-        // The read covers every event that has been announced so far.
-        while notices.next().now_or_never().flatten().is_some() {}
+    async fn start_over_after(&mut self, delay: Duration) {
+        Poller::without_timeout(delay).pause().await;
+        self.position = Position::at_beginning();
+    }
 
-        let filter = format!("{QUEUED_PREFIX}{}", self.filter);
-        position.unfed = self.store().read(&filter, position.next_seq, self.reach.batch_size()).await?;
-        if let Some(last) = position.unfed.last() {
-            position.next_seq = last.seq + 1;
+    async fn feed_next(&mut self) -> anyhow::Result<()> {
+        if self.position.unparked_count >= MAX_UNPARKED_EVENTS {
+            self.start_over_after(RESCAN_INTERVAL).await;
+        }
+        if self.position.unfed.is_empty() {
+            if self.position.rescanned_at.elapsed() >= RESCAN_INTERVAL {
+                self.position = Position::at_beginning();
+            }
+            let events = self.tree.read(self.position.next_seq, self.batch_size).await?;
+            self.position.add(events);
+        }
+        if self.position.unfed.is_empty() {
+            self.end_pause();
+            self.resumable.clear();
+            self.tree.wait_for_event().await;
+            return Ok(());
+        }
+
+        let batch = self.take_batch();
+        if matches!(self.queue.life(batch[0].id()), EventLife::Ended(_)) {
+            self.settle(&batch).await;
+            return Ok(());
+        }
+
+        let verdicts = self.feed(&batch).await?.verdicts;
+        let outage = batch.iter().zip(&verdicts).find_map(|(event, verdict)| match verdict {
+            Some(Verdict::Outage(outage, stage)) => Some((event.id(), outage, stage)),
+            _ => None,
+        });
+        if let Some((event, outage, stage)) = outage {
+            return self.wait_out(event, outage, stage).await;
+        }
+
+        self.end_pause();
+        if batch.iter().any(|event| self.queue.life(event.id()).suspicions().count > 0) {
+            self.start_over_after(MIN_RETRY_DELAY).await;
         }
         Ok(())
     }
 
-    /// Takes the events that may be fed together from the front of `unfed`, and returns them with the number of failed
-    /// attempts at the first.
-    fn take_batch(&self, unfed: &mut Vec<StoredEvent>) -> (Vec<StoredEvent>, u32) {
-        let failures =
-            |event: &StoredEvent| self.process.queue.failed_attempts(event.id()).map_or(0, |it| it.count);
-        let count = unfed.iter().take_while(|event| failures(event) < FEED_ALONE_THRESHOLD).count();
-        let failed_attempts = unfed.first().map_or(0, failures);
-        (unfed.drain(..count.max(1)).collect(), failed_attempts)
+    /// Takes the events that may be fed together. One that has a history of its own is fed singly.
+    fn take_batch(&mut self) -> Vec<StoredEvent> {
+        let unfed = &mut self.position.unfed;
+        let is_fresh = |event: &&StoredEvent| self.queue.life(event.id()) == EventLife::default();
+        let count = unfed.iter().take(self.batch_size).take_while(is_fresh).count();
+        unfed.drain(..count.max(1)).collect()
     }
 
-    /// Feeds `batch` to the tree and deletes it when it is finished, or parks it.
-    async fn attempt(
-        &self,
-        batch: Vec<StoredEvent>,
-        failed_attempts: u32,
-        time_per_event: &mut Duration,
-    ) -> anyhow::Result<Outcome> {
-        let FedProcess { pid, context, queue, company, .. } = self.process;
-        if failed_attempts >= PARK_THRESHOLD {
-            let cause = queue.failed_attempts(batch[0].id()).map_or(ParkCause::Exits, |it| it.last_cause);
-            self.park(&batch, cause).await;
-            return Ok(Outcome::Finished);
-        }
-
-        let mut completion = self.process.completion.subscribe();
-        let completion = completion.wait_for(|it| !matches!(it, Completion::Unknown)).await?.clone();
-        let _company = if failed_attempts >= FEED_ALONE_THRESHOLD {
-            (None, Some(company.write().await))
-        } else {
-            (Some(company.read().await), None)
+    /// Makes one attempt at `batch`, and takes the events that have ended out of the queue.
+    async fn feed(&mut self, batch: &[StoredEvent]) -> anyhow::Result<Attempt> {
+        let first = batch[0].id();
+        let leaves = self.resumable.remove(&first).unwrap_or_default();
+        let Position { next_seq, rescanned_at, ref unfed, .. } = self.position;
+        let reads_ahead = batch.len() > 1 && unfed.is_empty() && rescanned_at.elapsed() < RESCAN_INTERVAL;
+        let read_ahead = async {
+            // The next iteration repeats a read that fails.
+            if reads_ahead { self.tree.read(next_seq, self.batch_size).await.ok() } else { None }
         };
-        queue.open_batch(&self.filter, batch.iter().map(StoredEvent::id).collect()).await;
-        let log =
-            LogCursor::at_end(*pid, &StateFileKind::Logs.path(&context.settings).join("engine.log")).await;
+        let (attempt, next) = tokio::join!(self.tree.attempt(batch, &leaves), read_ahead);
+        self.position.add(next.unwrap_or_default());
 
-        let (rejected, accepted) = self.hand_over(batch).await?;
-        self.park(&rejected, ParkCause::Undecodable).await;
-        let outcome = match completion {
-            Completion::Observed(sampler) if !accepted.is_empty() => {
-                self.wait_for_end(&sampler, log, accepted.len(), time_per_event).await?
+        let mut attempt = attempt.inspect_err(|_| self.abandon(batch))?;
+        self.queue.update(|ledger| {
+            for (event, verdict) in batch.iter().zip(&attempt.verdicts) {
+                ledger.observe(event.id(), to_observation(verdict.clone()));
             }
-            _ => Outcome::Finished,
-        };
+            ledger.add_results(attempt.results.clone());
+        });
+        self.settle(batch).await;
+        self.queue.close_batch(&self.filter);
 
-        if outcome == Outcome::WriteFailed {
-            tracing::warn!(
-                tree = self.filter,
-                "NimsForest failed to write a result; feeding its events again"
-            );
-            queue.close_batch(&self.filter, Some(ParkCause::FailedWrites));
-        } else {
-            Poller::without_timeout(RETRY_INTERVAL).until(|| self.store().delete(&accepted)).await?;
-            queue.record_finished(accepted.len());
-            queue.close_batch(&self.filter, None);
+        if !attempt.unhandled_leaves.is_empty() {
+            self.resumable.insert(first, std::mem::take(&mut attempt.unhandled_leaves));
+            if self.resumable.len() > MAX_RESUMABLE_EVENTS {
+                self.resumable.pop_last();
+            }
         }
-        Ok(outcome)
+        let fitting = BATCH_DURATION.as_millis() * batch.len() as u128 / attempt.duration.as_millis().max(1);
+        self.batch_size = usize::try_from(fitting).unwrap_or(usize::MAX).clamp(1, self.tree.max_batch_size());
+        Ok(attempt)
     }
 
-    /// Sends the events to the tree as its consumer would. Returns those that it cannot decode, and the others.
-    async fn hand_over(
-        &self,
-        batch: Vec<StoredEvent>,
-    ) -> anyhow::Result<(Vec<StoredEvent>, Vec<StoredEvent>)> {
-        let (batch, mut rejected): (Vec<_>, Vec<_>) =
-            batch.into_iter().partition(|event| internals::has_usable_payload(&event.data));
-
-        // A tree that hangs is reported as a stall. Sending its events again would only repeat them.
-        let client = self.process.nats.client();
-        let send = |event: &StoredEvent| {
-            client.send_request(self.inbox.clone(), Request::new().payload(event.data.clone()))
-        };
-        let replies =
-            try_join_all(batch.iter().map(send)).await.context("the tree has not taken an event")?;
-
-        let mut accepted = Vec::new();
-        for (event, reply) in batch.into_iter().zip(replies) {
-            if internals::is_rejection(&reply.payload) {
-                rejected.push(event);
-            } else {
-                accepted.push(event);
-            }
-        }
-        Ok((rejected, accepted))
-    }
-
-    /// Waits until the work of `count` events is finished. The first sample is due when that is expected by
-    /// `time_per_event`, which is then updated.
-    async fn wait_for_end(
-        &self,
-        sampler: &Sampler,
-        mut log: LogCursor,
-        count: usize,
-        time_per_event: &mut Duration,
-    ) -> anyhow::Result<Outcome> {
-        let count = u32::try_from(count)?;
-        let started_at = Instant::now();
-        let mut tracker = CompletionTracker::new(&self.reach);
-        let mut outcome = Outcome::Finished;
-        let mut earliest = started_at;
-        let mut delay = *time_per_event * count;
-
-        loop {
-            let due = Instant::now() + delay.min(MAX_SAMPLE_INTERVAL);
-            let result = sampler.next(earliest, due, Some(&self.inbox)).await;
-            earliest = Instant::now();
-            delay = (started_at.elapsed() / 8).max(MIN_SAMPLE_INTERVAL);
-            if self.has_failed_write(&mut log).await {
-                outcome = Outcome::WriteFailed;
-            }
-
-            let (begun_at, sample) = match result {
-                Ok(sample) => sample,
-                Err(err) if err.is::<ConnectionLost>() => {
-                    self.process.completion.send_replace(Completion::Unknown);
-                    return Err(err);
-                }
-                Err(err) => {
-                    tracing::debug!("failed to see whether NimsForest is busy; retrying: {err:#}");
-                    delay = RETRY_INTERVAL;
-                    continue;
-                }
-            };
-            match tracker.record(&sample) {
-                WorkStatus::Busy => {}
-                WorkStatus::Advanced => self.process.queue.record_progress(&self.filter),
-                WorkStatus::Finished => {
-                    // The work has ended some time before the sample, so the next one comes a little earlier.
-                    *time_per_event = (begun_at - started_at).mul_f32(0.85) / count;
-                    return Ok(outcome);
+    /// Ends an attempt whose outcome cannot be seen any more. It counts against the events that NimsForest had.
+    fn abandon(&self, batch: &[StoredEvent]) {
+        self.queue.update(|ledger| {
+            for event in batch {
+                if matches!(ledger.life(event.id()), EventLife::Working(_)) {
+                    ledger.observe(event.id(), EventObservation::Suspected(ParkCause::Exits.into()));
                 }
             }
-        }
+        });
+        self.queue.close_batch(&self.filter);
     }
 
-    /// Reads on in the `log`, and returns whether a nim that this tree can reach has failed to write.
-    async fn has_failed_write(&self, log: &mut LogCursor) -> bool {
-        let mut has_failed = false;
-        loop {
-            let lines = log.take_lines().await;
-            let mut writers = lines.lines().filter_map(internals::find_failed_write);
-            has_failed |= writers.any(|kind| self.reach.has_kind(kind));
-            if !LogCursor::is_cut(&lines) {
-                return has_failed;
+    /// Takes those of `events` that have ended out of the queue. One that cannot be parked, as in a full stream, stays until
+    /// the next rescan.
+    async fn settle(&mut self, events: &[StoredEvent]) {
+        let mut done = Vec::new();
+        for event in events {
+            match self.queue.life(event.id()) {
+                EventLife::Ended(Ending::Parked(failure)) => match self.tree.park(event, &failure).await {
+                    Ok(()) => {
+                        tracing::warn!(tree = self.filter, cause = ?failure.cause, "parked an event");
+                        self.queue.update(|ledger| ledger.settle(event.id()));
+                    }
+                    Err(err) => {
+                        tracing::debug!(tree = self.filter, "failed to park an event: {err:#}");
+                        self.position.unparked_count += 1;
+                    }
+                },
+                EventLife::Ended(ending) => done.push((event, ending)),
+                EventLife::Waiting(_) | EventLife::Working(_) => {}
             }
         }
+
+        if !done.is_empty() {
+            self.tree.remove(&done).await;
+            self.queue.update(|ledger| done.iter().for_each(|(event, _)| ledger.settle(event.id())));
+        }
     }
 
-    /// Waits until another attempt can succeed, so that an outage of `HUMUS` does not count against the events.
-    async fn wait_for_humus(&self) {
-        let has_leader = async || {
-            let humus = streams::fetch_stream(&self.process.nats, HUMUS).await;
-            humus.is_ok_and(|humus| humus.is_some_and(|humus| humus.leader.is_some()))
-        };
-        let poller = Poller::without_timeout(FAILED_WRITE_DELAY);
-        poller.pause().await;
-        poller.until_true(has_leader).await;
+    fn end_pause(&mut self) {
+        self.blocked = None;
+        if self.queue.read(|ledger| ledger.pauses.contains_key(&self.filter)) {
+            tracing::info!(tree = self.filter, "a paused tree goes on");
+            self.queue.update(|ledger| drop(ledger.pauses.remove(&self.filter)));
+        }
     }
 
-    /// Parks `events`. If that fails, as it does in a full stream, they stay in the queue until the next rescan.
-    async fn park(&self, events: &[StoredEvent], cause: ParkCause) {
-        if events.is_empty() {
-            return;
+    /// Pauses the tree after an `outage` has ended the attempt at `event` in the stage with the label `stage`.
+    async fn wait_out(&mut self, event: EventId, outage: &Outage, stage: &str) -> anyhow::Result<()> {
+        self.batch_size = 1;
+        self.queue.update(|ledger| ledger.record_outage(&self.filter, outage.clone()));
+        let attempts =
+            self.queue.read(|ledger| ledger.pauses.get(&self.filter).map_or(1, |pause| pause.attempts));
+        if attempts == 1 {
+            tracing::warn!(tree = self.filter, "pausing a tree, because {}", outage.describe());
         }
-        match parked::park(self.store(), events, cause).await {
-            Ok(()) => {
-                tracing::warn!(tree = self.filter, count = events.len(), ?cause, "parked events");
-                let events = format_count(events.len() as u64, "event");
-                self.process.queue.record_failure(format!("parked {events}: {}", cause.describe()));
-            }
-            Err(err) => tracing::info!(tree = self.filter, %err, "failed to park events"),
+
+        let first_seen = Blocked { event, since: Instant::now(), last_overtaker: event.seq };
+        let blocked = self.blocked.filter(|blocked| blocked.event == event).unwrap_or(first_seen);
+        self.blocked = Some(blocked);
+
+        let mut delay = doubling_delay(MIN_RETRY_DELAY, attempts - 1, MAX_RETRY_DELAY);
+        if outage.kind == OutageKind::ServerError
+            && blocked.since.elapsed() >= OVERTAKING_DELAY
+            && self.later_event_succeeds(blocked, stage).await?
+        {
+            let failure = EventFailure { cause: outage.park_cause(), error: outage.error.clone() };
+            self.queue.update(|ledger| ledger.observe(event, EventObservation::Suspected(failure)));
+            delay = Duration::ZERO;
         }
+        self.start_over_after(delay).await;
+        Ok(())
+    }
+
+    /// Lets one later event overtake the `blocked` one, and returns whether `stage` has succeeded with it. They take turns,
+    /// because the next may cause the same error.
+    async fn later_event_succeeds(&mut self, blocked: Blocked, stage: &str) -> anyhow::Result<bool> {
+        let mut later = self.tree.read(blocked.last_overtaker + 1, 1).await?;
+        if later.is_empty() {
+            later = self.tree.read(blocked.event.seq + 1, 1).await?;
+        }
+        let Some(overtaker) = later.first() else { return Ok(false) };
+        self.blocked = Some(Blocked { last_overtaker: overtaker.seq, ..blocked });
+        if matches!(self.queue.life(overtaker.id()), EventLife::Ended(_)) {
+            return Ok(false);
+        }
+
+        let attempt = self.feed(&later).await?;
+        self.batch_size = 1;
+        // If the stages are not known, only a finished event shows that the service works.
+        Ok(match attempt.results.get(stage) {
+            Some(results) => results.succeeded > 0,
+            None => stage.is_empty() && attempt.verdicts == [Some(Verdict::Finished)],
+        })
+    }
+}
+
+fn to_observation(verdict: Option<Verdict>) -> EventObservation {
+    let logged = |error| EventFailure { cause: ParkCause::Failed, error: Some(error) };
+    match verdict {
+        None => EventObservation::Failed(ParkCause::Undecodable.into()),
+        Some(Verdict::Finished) => EventObservation::Succeeded,
+        Some(Verdict::Ignored) => EventObservation::Ignored,
+        Some(Verdict::Outage(..)) => EventObservation::Excused,
+        Some(Verdict::Unclear(error)) => EventObservation::Suspected(logged(error)),
+        Some(Verdict::Missing) => EventObservation::Suspected(ParkCause::UnknownOutcome.into()),
+        Some(Verdict::Failed(error)) => EventObservation::Failed(logged(error)),
     }
 }

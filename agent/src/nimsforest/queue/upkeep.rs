@@ -1,18 +1,25 @@
 //! Counts the events in `RIVER`, and deletes the old ones that no tree is meant to get. Timed sources produce those without
-//! end.
+//! end. It also clears the history before that takes the last room in the store.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use forest_core::nats::monitor::StreamInfo;
 use forest_core::nats::subjects::subject_covers;
+use forest_core::nimsforest::forest_yaml::ConfiguredSource;
+use forest_core::streams::{StoreUsage, is_observer_name};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
+use forest_jetstream::monitor::MonitoringClient;
 use jiff::{SignedDuration, Timestamp};
-use serde_json::json;
+use serde_json::Value;
 
 use super::store::EventStore;
-use super::{EVENT_SUBJECTS, PARKED_PREFIX, QUEUED_PREFIX};
+use super::{EVENT_SUBJECTS, PARKED_PREFIX, QUEUED_PREFIX, history};
 use crate::nimsforest::forest_yaml::{ForestYaml, watched_subjects};
 use crate::nimsforest::streams::{RIVER, request};
 use crate::node::nimsforest::queue::{EventQueueHandle, QueueContents};
+use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 /// The age at which NimsForest's own configuration of `RIVER` deletes any event.
 const UNWATCHED_EVENT_TTL: SignedDuration = SignedDuration::from_hours(24);
@@ -22,8 +29,11 @@ const MAX_EXAMINED_EVENTS: usize = 1000;
 pub(super) struct QueueUpkeep<'a> {
     nats: &'a NatsClient,
     queue: &'a EventQueueHandle,
-    /// The filters of the stored subjects that never expire.
+    /// The filters of the subjects that trees watch. Their events never expire.
     kept: Vec<String>,
+    /// The subjects of the sources that are no webhooks. Their events are often meant for no tree.
+    timed: Vec<String>,
+    monitor: Option<MonitoringClient>,
     /// The sequence number of the first event that may still expire.
     next_seq: u64,
 }
@@ -35,16 +45,32 @@ impl<'a> QueueUpkeep<'a> {
         queue: &'a EventQueueHandle,
         config: Option<&ForestYaml>,
     ) -> Self {
-        let mut upkeep = Self { nats, queue, kept: Vec::new(), next_seq: 1 };
-        for filter in watched_subjects(config) {
-            upkeep.keep(&filter);
-        }
-        upkeep
+        let sources = config.into_iter().flat_map(ForestYaml::sources).map(|(_, source)| source);
+        let timed =
+            sources.filter(|source| source.webhook_path().is_none()).map(ConfiguredSource::subject).collect();
+        let monitor = MonitoringClient::new(QUICK_REQUEST_TIMEOUT).ok();
+        Self { nats, queue, kept: watched_subjects(config), timed, monitor, next_seq: 1 }
     }
 
-    /// Keeps the events that match `filter` from expiring.
+    /// Records that a tree consumes `filter`, which keeps its events from expiring.
     pub(super) fn keep(&mut self, filter: &str) {
-        self.kept.push(format!("{QUEUED_PREFIX}{filter}"));
+        self.kept.push(filter.to_owned());
+    }
+
+    fn is_watched(&self, subject: &str) -> bool {
+        self.kept.iter().any(|kept| subject_covers(kept, subject))
+    }
+
+    /// Clears the history if the store of the server at `monitor` is nearly full. Returns whether it has room, if that is known.
+    pub(super) async fn make_room(&self, monitor: SocketAddr) -> Option<bool> {
+        let jsz = self.monitor.as_ref()?.jsz(monitor).await.ok()?;
+        if !(StoreUsage { used_bytes: jsz.storage, limit_bytes: jsz.config.max_storage }).is_nearly_full() {
+            return Some(true);
+        }
+        if let Err(err) = history::clear(self.nats).await {
+            tracing::debug!(%err, "failed to clear the history of the events");
+        }
+        Some(false)
     }
 
     pub(super) async fn run(&mut self) {
@@ -54,19 +80,26 @@ impl<'a> QueueUpkeep<'a> {
     }
 
     async fn run_at(&mut self, now: Timestamp) -> NatsResult<()> {
-        let subject = format!("STREAM.INFO.{RIVER}");
-        let response =
-            request(self.nats, &subject, &json!({"subjects_filter": format!("{PARKED_PREFIX}>")})).await?;
-        let by_subject = response["state"]["subjects"].as_object().into_iter().flatten();
-        let parked = by_subject.filter_map(|(_, count)| count.as_u64()).sum();
+        let (StreamInfo { config, state, .. }, counts) = EventStore::river(self.nats).count(">").await?;
+        let mut parked = 0;
+        let mut waiting = BTreeMap::new();
+        for (subject, count) in counts {
+            if subject.starts_with(PARKED_PREFIX) {
+                parked += count;
+            } else {
+                *waiting.entry(subject.trim_start_matches(QUEUED_PREFIX).to_owned()).or_default() += count;
+            }
+        }
 
-        let StreamInfo { config, state, .. } = self.nats.parse_response(&subject, response)?;
-        let is_full = u64::try_from(config.max_msgs).is_ok_and(|limit| limit > 0 && state.messages >= limit);
-        self.queue.set_contents(QueueContents {
-            waiting: state.messages.saturating_sub(parked),
-            parked,
-            is_full,
-        });
+        let lacks_tree = |subject: &&String| !self.is_watched(subject) && !self.timed.contains(subject);
+        let mut unwatched: Vec<_> = waiting.keys().filter(lacks_tree).cloned().collect();
+        if !unwatched.is_empty() && self.has_other_consumers().await? {
+            unwatched.clear();
+        }
+        let is_full = super::is_full(&config, state.messages);
+        self.queue.set_contents(QueueContents { waiting, unwatched, parked, is_full });
+
+        self.queue.prune(now, &self.kept);
 
         let cutoff = now - UNWATCHED_EVENT_TTL;
         if state.messages > 0 && state.first_ts.is_some_and(|time| time < cutoff) {
@@ -75,14 +108,21 @@ impl<'a> QueueUpkeep<'a> {
         Ok(())
     }
 
+    /// Returns whether an application consumes `RIVER` too. It may be meant to get the events that no tree watches.
+    async fn has_other_consumers(&self) -> NatsResult<bool> {
+        let response = request(self.nats, &format!("CONSUMER.NAMES.{RIVER}"), &Value::Null).await?;
+        let mut names = response["consumers"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        Ok(names.any(|name| !is_observer_name(name)))
+    }
+
     async fn expire(&mut self, cutoff: Timestamp) -> NatsResult<()> {
         let store = EventStore::river(self.nats);
         let filter = format!("{QUEUED_PREFIX}{EVENT_SUBJECTS}");
         for _ in 0..MAX_EXAMINED_EVENTS {
             let events = store.read(&filter, self.next_seq, 1).await?;
             let Some(event) = events.first().filter(|event| event.time < cutoff) else { break };
-            if !self.kept.iter().any(|kept| subject_covers(kept, &event.subject)) {
-                store.delete(&events).await?;
+            if !self.is_watched(event.subject.trim_start_matches(QUEUED_PREFIX)) {
+                store.delete(&[event]).await?;
             }
             self.next_seq = event.seq + 1;
         }

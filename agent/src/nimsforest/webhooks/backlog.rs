@@ -2,7 +2,7 @@
 //! node, delivers the waiting requests one at a time, and reports those that remain.
 //!
 //! A request is deleted only after NimsForest has accepted it, so a crash in between repeats that one. A planned stop waits
-//! for the deletion.
+//! for the deletion. A request that gets three server errors while `RIVER` works is parked.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,26 +10,29 @@ use std::time::{Duration, Instant};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
-use forest_core::output::{StoredWebhookGroup, StoredWebhookState};
+use forest_core::health::ParkCause;
+use forest_core::output::EventState;
 use forest_core::streams::{MIN_NODES_FOR_FAILOVER, format_count, format_name_list};
 use forest_host::log_repeats::RepeatedLogFilter;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use forest_jetstream::error::{NatsApiErrorKind, NatsResult};
+use forest_jetstream::error::NatsResult;
 use forest_jetstream::leadership::{GroupName, LeaderMover};
 use tokio::sync::{Notify, watch};
 
 use super::relay::{WebhookRelay, connect};
-use super::store::{StoredWebhook, StoredWebhookSelection, WebhookStore};
+use super::store::{self, StoredWebhookCounts, StoredWebhookState, StoredWebhookSubject};
+use crate::nimsforest::queue;
+use crate::nimsforest::queue::store::StoredEvent;
 use crate::nimsforest::streams::fetch_stream;
 use crate::node::ObservedNodeState;
+use crate::node::nimsforest::event_life::{EventLife, EventObservation};
 use crate::node::nimsforest::webhooks::{StoredWebhookFaults, WebhookHandle};
-use crate::servers::engine::nimsforest::stream_names::{LEASE_STREAM, WEBHOOK_STREAM};
+use crate::servers::engine::nimsforest::stream_names::{LEASE_STREAM, RIVER, WEBHOOK_STREAM};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Time for which a request that fails is repeated before the later ones get their turn. It outlasts an election in
-/// `RIVER`.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Delays before a request is sent again that NimsForest has not got, and one that it has answered with a server error.
+const HELD_DELAY: Duration = Duration::from_secs(1);
+const SERVER_ERROR_DELAY: Duration = Duration::from_secs(5);
 /// Time after which waiting requests are reported.
 const WAITING_THRESHOLD: Duration = Duration::from_mins(1);
 
@@ -44,12 +47,10 @@ pub(super) struct WebhookBacklog<'a> {
 
 /// The result of one attempt to deliver a stored request.
 enum DeliveryAttempt {
-    /// The request has been deleted or set aside.
+    /// The request has been deleted or parked.
     Finished,
-    /// NimsForest admits no requests now.
-    Held,
-    /// NimsForest has responded with a server error, or not at all.
-    Failed,
+    /// It still waits, and is sent again after this delay.
+    Repeat(Duration),
 }
 
 impl WebhookBacklog<'_> {
@@ -69,16 +70,15 @@ impl WebhookBacklog<'_> {
         let mut waiting_since = None;
         loop {
             if let Some(nats) = connect(&mut client, self.server).await {
-                if let Ok(groups) = list_stored(&nats).await {
-                    let is_waiting = |group: &StoredWebhookGroup| group.state == StoredWebhookState::Waiting;
-                    if groups.iter().any(is_waiting) {
+                if let Ok(counts) = store::count(&nats).await {
+                    if counts.keys().any(|(_, state)| *state == StoredWebhookState::Waiting) {
                         waiting_since.get_or_insert_with(Instant::now);
                         found_waiting.notify_one();
                     } else {
                         waiting_since = None;
                     }
                     let waited = waiting_since.map(|since| since.elapsed()).unwrap_or_default();
-                    self.handle.set_stored_faults(describe_stored(&groups, waited));
+                    self.handle.set_stored_faults(describe_stored(&counts, waited));
                 }
 
                 // A command may be moving replicas and leaders itself.
@@ -96,7 +96,7 @@ impl WebhookBacklog<'_> {
         loop {
             found_waiting.notified().await;
             if let Some(nats) = connect(&mut client, self.server).await
-                && let Err(err) = self.deliver_waiting(&WebhookStore::new(nats), &relay).await
+                && let Err(err) = self.deliver_waiting(&nats, &relay).await
             {
                 tracing::info!(%err, "failed to deliver the stored webhooks; retrying");
             }
@@ -104,20 +104,20 @@ impl WebhookBacklog<'_> {
     }
 
     /// Delivers the waiting requests in the order in which they were stored.
-    async fn deliver_waiting(&self, store: &WebhookStore, relay: &WebhookRelay) -> NatsResult<()> {
-        let mut previous = 0;
-        while let Some(webhook) = store.read_next(StoredWebhookSelection::Waiting, None, previous).await? {
-            previous = webhook.sequence;
-
-            let mut poller = Poller::new(RETRY_TIMEOUT, RETRY_INTERVAL);
-            loop {
-                match self.deliver_once(store, relay, &webhook).await? {
-                    DeliveryAttempt::Finished => break,
-                    DeliveryAttempt::Held => poller.record_progress(),
-                    DeliveryAttempt::Failed => {}
-                }
-                if !poller.pause().await {
-                    break;
+    async fn deliver_waiting(&self, nats: &NatsClient, relay: &WebhookRelay) -> NatsResult<()> {
+        let filter = store::filter(EventState::Waiting).unwrap_or_default();
+        let mut next_seq = 1;
+        // Each attempt reads its request again, because the operator may have discarded it.
+        while let Some(message) = store::store(nats).read(&filter, next_seq, 1).await?.pop() {
+            // Only a message that no agent has written can be malformed.
+            let attempt = match StoredWebhookSubject::parse(&message.subject) {
+                Some(subject) => self.deliver_once(nats, relay, &message, &subject).await?,
+                None => DeliveryAttempt::Finished,
+            };
+            match attempt {
+                DeliveryAttempt::Finished => next_seq = message.seq + 1,
+                DeliveryAttempt::Repeat(delay) => {
+                    Poller::without_timeout(delay).pause().await;
                 }
             }
         }
@@ -126,60 +126,70 @@ impl WebhookBacklog<'_> {
 
     async fn deliver_once(
         &self,
-        store: &WebhookStore,
+        nats: &NatsClient,
         relay: &WebhookRelay,
-        webhook: &StoredWebhook,
+        message: &StoredEvent,
+        subject: &StoredWebhookSubject,
     ) -> NatsResult<DeliveryAttempt> {
         let key = self.observed.borrow().share.node_key().cloned();
         let (Some(key), Some(_running)) = (key, self.handle.admit()) else {
-            return Ok(DeliveryAttempt::Held);
+            return Ok(DeliveryAttempt::Repeat(HELD_DELAY));
         };
 
-        let source = &webhook.subject.source;
-        let Some(message) = webhook.unseal(&key) else {
+        let source = &subject.source;
+        let Some(request) = store::unseal(message, &key) else {
             tracing::warn!(source, "this node cannot read a stored webhook");
-            store.set_aside(webhook, StoredWebhookState::Unreadable).await?;
+            store::park(nats, message, &subject.with_state(StoredWebhookState::Unreadable)).await?;
             return Ok(DeliveryAttempt::Finished);
         };
-        let Some(response) = relay.send(&message, tokio::time::Instant::now()).await else {
-            return Ok(DeliveryAttempt::Held);
+        let Some(response) = relay.send(&request, tokio::time::Instant::now()).await else {
+            return Ok(DeliveryAttempt::Repeat(HELD_DELAY));
         };
 
         let status = response.status();
+        let queue = self.observed.borrow().nimsforest.queue.clone();
         if status.is_server_error() {
-            return Ok(DeliveryAttempt::Failed);
+            if river_takes_events(nats).await {
+                let suspected = EventObservation::Suspected(ParkCause::ServerErrors.into());
+                queue.update(|ledger| ledger.observe(message.id(), suspected));
+            }
+            if !matches!(queue.life(message.id()), EventLife::Ended(_)) {
+                return Ok(DeliveryAttempt::Repeat(SERVER_ERROR_DELAY));
+            }
         }
+
         if status.is_success() {
-            store.delete(webhook).await;
+            store::delete(nats, message).await;
         } else {
             tracing::info!(source, %status, "NimsForest has refused a stored webhook");
-            store.set_aside(webhook, StoredWebhookState::Refused { status: status.as_u16() }).await?;
+            let state = StoredWebhookState::Refused { status: status.as_u16() };
+            store::park(nats, message, &subject.with_state(state)).await?;
+        }
+        if queue.life(message.id()) != EventLife::default() {
+            queue.update(|ledger| ledger.settle(message.id()));
         }
         Ok(DeliveryAttempt::Finished)
     }
 }
 
-/// Counts the stored requests. A forest that has never had three nodes has no stream for them.
-pub(super) async fn list_stored(nats: &NatsClient) -> NatsResult<Vec<StoredWebhookGroup>> {
-    match WebhookStore::new(nats.clone()).list().await {
-        Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => Ok(Vec::new()),
-        result => result,
-    }
+/// Returns whether `RIVER` has a leader and room. Otherwise NimsForest answers every request with a server error.
+async fn river_takes_events(nats: &NatsClient) -> bool {
+    let Ok(river) = nats.stream_info(RIVER).await else { return false };
+    let has_leader = river.cluster.is_none_or(|group| !group.leader.is_empty());
+    has_leader && !queue::is_full(&river.config, river.state.messages)
 }
 
-/// Returns the warnings about `groups`, among which some requests have been waiting for the time `waited`.
-fn describe_stored(groups: &[StoredWebhookGroup], waited: Duration) -> StoredWebhookFaults {
+/// Returns the warnings about the requests, of which some have been waiting for the time `waited`.
+fn describe_stored(counts: &StoredWebhookCounts, waited: Duration) -> StoredWebhookFaults {
     let (waiting, refused): (Vec<_>, Vec<_>) =
-        groups.iter().partition(|group| group.state == StoredWebhookState::Waiting);
-    let fault = |reason, groups: Vec<&StoredWebhookGroup>, summary: &str| {
+        counts.iter().partition(|((_, state), _)| *state == StoredWebhookState::Waiting);
+    let fault = |reason, groups: Vec<(&(String, StoredWebhookState), &u64)>, summary: &str| {
         if groups.is_empty() {
             return None;
         }
-        let count = format_count(groups.iter().map(|group| group.count).sum(), "stored webhook");
-        let details: Vec<_> = groups
-            .iter()
-            .map(|group| format!("{} for {} ({})", group.count, group.source, group.state))
-            .collect();
+        let count = format_count(groups.iter().map(|(_, count)| **count).sum(), "stored webhook");
+        let details: Vec<_> =
+            groups.iter().map(|((source, state), count)| format!("{count} for {source} ({state})")).collect();
         let summary = format!("NimsForest {summary} {count}");
         Some(
             Fault::new(reason, format!("{summary}: {}", format_name_list(&details)))
@@ -220,7 +230,7 @@ impl StreamPlacement {
             // The lease's stream is scaled up once the witness has gone, on which no replica may land.
             let lease = fetch_stream(nats, LEASE_STREAM).await?;
             if lease.is_some_and(|lease| lease.replicas >= MIN_NODES_FOR_FAILOVER) {
-                WebhookStore::new(nats.clone()).create().await?;
+                store::create(nats).await?;
             }
             return Ok(());
         };
@@ -244,12 +254,10 @@ mod tests {
 
     #[test]
     fn refused_requests_are_reported_at_once_and_waiting_ones_after_a_minute() {
-        let group =
-            |source: &str, state, count| StoredWebhookGroup { source: source.to_owned(), state, count };
-        let groups = [
-            group("github", StoredWebhookState::Waiting, 1),
-            group("shop", StoredWebhookState::Refused { status: 401 }, 2),
-        ];
+        let groups = StoredWebhookCounts::from([
+            (("github".to_owned(), StoredWebhookState::Waiting), 1),
+            (("shop".to_owned(), StoredWebhookState::Refused { status: 401 }), 2),
+        ]);
 
         let early = describe_stored(&groups, Duration::ZERO);
         let late = describe_stored(&groups, WAITING_THRESHOLD);

@@ -12,6 +12,7 @@ use forest_basics::wait::Poller;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::monitor::dial_address;
 use futures::StreamExt as _;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -19,7 +20,9 @@ use super::message::{
     MAX_BODY_BYTES, OFFER_SUBJECT, REQUEST_SUBJECT_PREFIX, RelayedHeaders, RelayedRequestHead,
     RelayedResponseHead, decode, encode,
 };
+use super::sources::WebhookSources;
 use super::unfit_body::explain_failure;
+use crate::node::nimsforest::queue::EventQueueHandle;
 use crate::node::nimsforest::webhooks::WebhookHandle;
 
 /// Timeout for NimsForest's response. It waits up to five seconds for `RIVER` to store a request.
@@ -40,26 +43,53 @@ struct WebhookDeliverer {
     nats: NatsClient,
     http: reqwest::Client,
     webhooks: SocketAddr,
+    counter: ResponseCounter,
+}
+
+/// Counts NimsForest's responses by their source. Only the active node sees those to the requests of all nodes.
+#[derive(Clone)]
+pub(super) struct ResponseCounter {
+    pub(super) sources: watch::Receiver<WebhookSources>,
+    pub(super) queue: EventQueueHandle,
+}
+
+impl ResponseCounter {
+    fn record(&self, method: &Method, target: &str, status: StatusCode) {
+        let path = target.split_once('?').map_or(target, |(path, _)| path);
+        if let Some(source) = self.sources.borrow().find(method, path) {
+            self.queue.record_response(source, status);
+        }
+    }
 }
 
 /// Receives requests through NimsForest's server at `server` and sends them to its webhook port at `webhooks`.
-pub(super) async fn deliver(server: SocketAddr, webhooks: SocketAddr, handle: &WebhookHandle) -> ! {
+pub(super) async fn deliver(
+    server: SocketAddr,
+    webhooks: SocketAddr,
+    handle: &WebhookHandle,
+    counter: &ResponseCounter,
+) -> ! {
     let poller = Poller::without_timeout(RETRY_INTERVAL);
     loop {
-        let Err(err) = serve_offers(server, dial_address(webhooks), handle).await;
+        let Err(err) = serve_offers(server, dial_address(webhooks), handle, counter).await;
         tracing::debug!(%err, "failed to receive webhooks; retrying");
         poller.pause().await;
     }
 }
 
-async fn serve_offers(server: SocketAddr, webhooks: SocketAddr, handle: &WebhookHandle) -> anyhow::Result<!> {
+async fn serve_offers(
+    server: SocketAddr,
+    webhooks: SocketAddr,
+    handle: &WebhookHandle,
+    counter: &ResponseCounter,
+) -> anyhow::Result<!> {
     let http = http::client_builder(ProxyPolicy::Direct, TrustRoots::Empty)
         .timeout(NIMSFOREST_TIMEOUT)
         .pool_idle_timeout(IDLE_CONNECTION_TTL)
         .build()?;
     let nats = NatsClient::connect(server, CONNECT_TIMEOUT).await?;
     let mut offers = nats.client().subscribe(OFFER_SUBJECT).await?;
-    let deliverer = WebhookDeliverer { nats, http, webhooks };
+    let deliverer = WebhookDeliverer { nats, http, webhooks, counter: counter.clone() };
 
     let mut admitted = JoinSet::new();
     loop {
@@ -111,13 +141,14 @@ impl WebhookDeliverer {
 
     async fn call_nimsforest(&self, message: &Bytes) -> anyhow::Result<Vec<u8>> {
         let (head, body) = decode::<RelayedRequestHead>(message).context("the request is invalid")?;
-        let request =
-            self.http.request(head.method.parse::<Method>()?, webhook_url(self.webhooks, &head.target)?);
+        let method: Method = head.method.parse()?;
+        let request = self.http.request(method.clone(), webhook_url(self.webhooks, &head.target)?);
         let response = request.headers(head.headers.to_header_map()).body(body.clone()).send().await;
         // The path of a webhook can be its only secret.
         let response = response.map_err(reqwest::Error::without_url)?;
 
         let status = response.status();
+        self.counter.record(&method, &head.target, status);
         let headers = RelayedHeaders::new(response.headers());
         let text =
             http::read_body(response, MAX_BODY_BYTES).await.ok().context("the response is incomplete")?;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use forest_basics::wait::Poller;
 use forest_core::streams::MIN_NODES_FOR_FAILOVER;
-use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsRequestErrorCause;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::relay::connect;
-use super::store::{StoredWebhookSubject, WebhookStore};
+use super::store::{self, StoredWebhookSubject};
 use crate::config::AgentSettings;
 use crate::node::ObservedNodeState;
 
@@ -56,7 +56,7 @@ impl WebhookIntake {
         let subject = StoredWebhookSubject::waiting(source, message.len());
         let prepare = async {
             let mut client = self.client.lock().await;
-            let has_room = self.connect(&mut client).await?.has_room_for(&subject).await.ok()?;
+            let has_room = store::has_room_for(&self.connect(&mut client).await?, &subject).await.ok()?;
             Some((client, has_room))
         };
         let prepared = timeout_at(deadline.min(Instant::now() + PREPARATION_TIMEOUT), prepare).await;
@@ -78,8 +78,8 @@ impl WebhookIntake {
         sealed: Bytes,
     ) -> StoreOutcome {
         let id = format!("{:032x}", rand::random::<u128>());
-        let Some(store) = self.connect(client).await else { return StoreOutcome::Unavailable };
-        match store.add(subject, &id, sealed.clone()).await {
+        let Some(nats) = self.connect(client).await else { return StoreOutcome::Unavailable };
+        match store::add(&nats, subject, &id, sealed.clone()).await {
             Ok(()) => return StoreOutcome::Stored,
             Err(err) if err.cause == NatsRequestErrorCause::NoResponders => return StoreOutcome::Unavailable,
             Err(err) => tracing::debug!(%err, "failed to store a webhook; retrying"),
@@ -88,8 +88,8 @@ impl WebhookIntake {
         let poller = Poller::without_timeout(RETRY_INTERVAL);
         loop {
             poller.pause().await;
-            if let Some(store) = self.connect(client).await
-                && store.add(subject, &id, sealed.clone()).await.is_ok()
+            if let Some(nats) = self.connect(client).await
+                && store::add(&nats, subject, &id, sealed.clone()).await.is_ok()
             {
                 return StoreOutcome::Stored;
             }
@@ -97,12 +97,12 @@ impl WebhookIntake {
     }
 
     /// Connects to the engine's own port, because the client port is closed while NimsForest starts on this node.
-    async fn connect(&self, client: &mut CachedNatsClient) -> Option<WebhookStore> {
+    async fn connect(&self, client: &mut CachedNatsClient) -> Option<NatsClient> {
         let server = {
             let observed = self.observed.borrow();
             observed.nimsforest.client_address(&self.settings, &observed.engine)?
         };
-        connect(client, server).await.map(WebhookStore::new)
+        connect(client, server).await
     }
 
     fn seal(&self, message: &[u8]) -> Option<Bytes> {

@@ -6,7 +6,7 @@
 //!              `forward`            `relay`          `deliver`
 //!                  │                   ▲
 //!                  ▼                   │
-//!              `intake` ─► `store` ─► `backlog` on the active node, or `operator`
+//!              `intake` ─► `store` ─► `backlog` on the active node, or `replay`
 //! ```
 //!
 //! The request travels over the cluster's routes, so it needs no further port and no knowledge of which node is active. It
@@ -25,10 +25,10 @@ mod deliver;
 mod forward;
 mod intake;
 mod message;
-pub(crate) mod operator;
 mod relay;
+pub(super) mod replay;
 mod sources;
-mod store;
+pub(super) mod store;
 mod unfit_body;
 
 use std::net::SocketAddr;
@@ -45,6 +45,7 @@ use forest_host::own_thread::run_on_own_thread;
 use tokio::sync::watch;
 
 use self::backlog::WebhookBacklog;
+use self::deliver::ResponseCounter;
 use self::intake::WebhookIntake;
 use self::relay::WebhookRelay;
 use self::sources::WebhookSources;
@@ -94,8 +95,8 @@ impl WebhookService {
                 let (sources_tx, sources) = watch::channel(WebhookSources::default());
                 tokio::select! {
                     never = service.follow_sources(&sources_tx) => match never {},
-                    never = service.accept_webhooks(&handle, sources) => match never {},
-                    () = service.deliver_webhooks(&handle) => {}
+                    never = service.accept_webhooks(&handle, sources.clone()) => match never {},
+                    () = service.deliver_webhooks(&handle, sources) => {}
                 }
             }
         };
@@ -103,7 +104,8 @@ impl WebhookService {
     }
 
     /// Delivers webhooks whenever NimsForest is operational here. Returns when the reconciler exits.
-    async fn deliver_webhooks(&self, handle: &WebhookHandle) {
+    async fn deliver_webhooks(&self, handle: &WebhookHandle, sources: watch::Receiver<WebhookSources>) {
+        let counter = ResponseCounter { sources, queue: self.observed.borrow().nimsforest.queue.clone() };
         let mut status_updates = self.status_updates.clone();
         loop {
             let target = self.delivery_target();
@@ -114,7 +116,7 @@ impl WebhookService {
                 let node = self.settings.node.as_str();
                 let backlog = WebhookBacklog { node, server, observed: &self.observed, handle };
                 tokio::select! {
-                    never = deliver::deliver(server, webhooks, handle) => never,
+                    never = deliver::deliver(server, webhooks, handle, &counter) => never,
                     never = backlog.run() => never,
                 }
             };

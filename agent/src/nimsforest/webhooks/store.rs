@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   _FOREST_AGENT.webhook.stored.SOURCE.waiting.-.BLOCKS
-//!   _FOREST_AGENT.webhook.stored.SOURCE.refused.STATUS.BLOCKS        expires after a day
+//!   _FOREST_AGENT.webhook.stored.SOURCE.refused.STATUS.BLOCKS        expires after a day, unless the status is a server error
 //!   _FOREST_AGENT.webhook.stored.SOURCE.refused.unreadable.BLOCKS
 //! ```
 //!
@@ -17,18 +17,18 @@ use std::time::Duration;
 
 use async_nats::HeaderMap;
 use async_nats::header::NATS_MESSAGE_ID;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use forest_basics::wait::Poller;
+use forest_core::health::ParkCause;
 use forest_core::keys::{NodeKey, seal};
-use forest_core::output::{StoredWebhookGroup, StoredWebhookState};
+use forest_core::output::EventState;
 use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult};
-use forest_jetstream::hedge::hedge_request;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use super::message::{RelayedRequestHead, decode};
+use crate::nimsforest::queue::store::{EventStore, StoredEvent};
 use crate::servers::engine::nimsforest::stream_names::WEBHOOK_STREAM;
 
 const SUBJECT_PREFIX: &str = "_FOREST_AGENT.webhook.stored.";
@@ -38,19 +38,54 @@ const BLOCK_BYTES: usize = 4 << 10;
 const QUOTA_BLOCKS: usize = (64 << 20) / BLOCK_BYTES;
 /// The time for which a refused request is kept, as a value of the header `Nats-TTL`.
 const REFUSED_TTL: &str = "24h";
-/// Timeout of one request. No response arrives during a leader change, so retrying is faster than waiting.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state of a stored request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::nimsforest) enum StoredWebhookState {
+    /// The active node delivers it as soon as it can.
+    Waiting,
+    /// NimsForest has answered it with this status, so only a command delivers it again.
+    Refused { status: u16 },
+    /// The active node could not read it, because that node joined the forest after it was stored.
+    Unreadable,
+}
+
+impl StoredWebhookState {
+    /// Returns the reason why the request is parked, or `None` if it waits.
+    pub(in crate::nimsforest) fn park_cause(self) -> Option<ParkCause> {
+        match self {
+            Self::Waiting => None,
+            Self::Refused { status: 500.. } => Some(ParkCause::ServerErrors),
+            Self::Refused { .. } => Some(ParkCause::Refused),
+            Self::Unreadable => Some(ParkCause::Unreadable),
+        }
+    }
+}
+
+impl fmt::Display for StoredWebhookState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Waiting => write!(f, "waiting"),
+            Self::Refused { status } => write!(f, "refused with status {status}"),
+            Self::Unreadable => write!(f, "readable only by older nodes"),
+        }
+    }
+}
 
 /// The subject of a stored request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct StoredWebhookSubject {
-    pub(super) source: String,
-    state: StoredWebhookState,
+pub(in crate::nimsforest) struct StoredWebhookSubject {
+    pub(in crate::nimsforest) source: String,
+    pub(in crate::nimsforest) state: StoredWebhookState,
     blocks: usize,
 }
 
 impl StoredWebhookSubject {
+    pub(super) fn with_state(&self, state: StoredWebhookState) -> Self {
+        Self { state, ..self.clone() }
+    }
+
     /// Returns the subject for a new request of this size.
     pub(super) fn waiting(source: &str, bytes: usize) -> Self {
         Self {
@@ -60,7 +95,7 @@ impl StoredWebhookSubject {
         }
     }
 
-    fn parse(subject: &str) -> Option<Self> {
+    pub(in crate::nimsforest) fn parse(subject: &str) -> Option<Self> {
         let tokens: Vec<&str> = subject.strip_prefix(SUBJECT_PREFIX)?.split('.').collect();
         let [source, stage, detail, blocks] = tokens[..] else { return None };
         let state = match (stage, detail) {
@@ -85,191 +120,100 @@ impl fmt::Display for StoredWebhookSubject {
     }
 }
 
-/// A selection of stored requests by their state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StoredWebhookSelection {
-    /// Those that the active node delivers.
-    Waiting,
-    /// Those that only a command delivers, including the unreadable ones.
-    Refused,
-    All,
+/// The numbers of stored requests, by their source and state.
+pub(super) type StoredWebhookCounts = BTreeMap<(String, StoredWebhookState), u64>;
+
+pub(in crate::nimsforest) fn store(nats: &NatsClient) -> EventStore<'_> {
+    EventStore { nats, stream: WEBHOOK_STREAM }
 }
 
-impl StoredWebhookSelection {
-    /// Returns the subject filter for the requests of `source`, or else of all sources.
-    fn filter(self, source: Option<&str>) -> String {
-        let source = source.map_or_else(|| "*".to_owned(), const_hex::encode);
-        let stage = match self {
-            Self::Waiting => "waiting",
-            Self::Refused => "refused",
-            Self::All => "*",
-        };
-        format!("{SUBJECT_PREFIX}{source}.{stage}.>")
+/// Returns the filter of the requests in `state`, or `None` if no request is ever in it.
+pub(in crate::nimsforest) fn filter(state: EventState) -> Option<String> {
+    match state {
+        EventState::Waiting => Some(format!("{SUBJECT_PREFIX}*.waiting.>")),
+        EventState::Parked => Some(format!("{SUBJECT_PREFIX}*.refused.>")),
+        EventState::Finished | EventState::Ignored => None,
     }
 }
 
-/// A message of the stream.
-pub(super) struct StoredWebhook {
-    pub(super) sequence: u64,
-    pub(super) subject: StoredWebhookSubject,
+/// Returns the relayed request in `message`, or `None` if it is damaged or was stored before the node with `key` joined.
+pub(in crate::nimsforest) fn unseal(message: &StoredEvent, key: &NodeKey) -> Option<Bytes> {
+    seal::unseal_bytes(&message.data, key).map(Bytes::from)
+}
+
+/// Returns only the body of that request. Its path and its headers can be secrets.
+pub(in crate::nimsforest) fn read_body(message: &StoredEvent, key: &NodeKey) -> Option<Bytes> {
+    decode::<RelayedRequestHead>(&unseal(message, key)?).map(|(_, body)| body)
+}
+
+/// Creates the stream. It has no limits, because nothing may displace a request that has been accepted.
+pub(super) async fn create(nats: &NatsClient) -> NatsResult<()> {
+    let config = json!({
+        "name": WEBHOOK_STREAM, "description": "Webhooks that NimsForest has not accepted yet",
+        "subjects": [format!("{SUBJECT_PREFIX}>")], "retention": "limits", "storage": "file",
+        "allow_msg_ttl": true, "allow_direct": false, "num_replicas": MIN_NODES_FOR_FAILOVER,
+    });
+    nats.stream_request("STREAM.CREATE", WEBHOOK_STREAM, None, &config).await.map(drop)
+}
+
+/// Returns whether the quota of its source leaves room for a request with `subject`.
+pub(super) async fn has_room_for(nats: &NatsClient, subject: &StoredWebhookSubject) -> NatsResult<bool> {
+    let counts = count_by_subject(nats, &const_hex::encode(&subject.source)).await?;
+    let used: u64 = counts.iter().map(|(subject, count)| subject.blocks as u64 * count).sum();
+    Ok(used + subject.blocks as u64 <= QUOTA_BLOCKS as u64)
+}
+
+/// Counts the requests. A forest that has never had three nodes has no stream for them.
+pub(super) async fn count(nats: &NatsClient) -> NatsResult<StoredWebhookCounts> {
+    let by_subject = match count_by_subject(nats, "*").await {
+        Err(err) if err.is(NatsApiErrorKind::StreamNotFound) => Vec::new(),
+        result => result?,
+    };
+    let mut counts = StoredWebhookCounts::new();
+    for (subject, count) in by_subject {
+        *counts.entry((subject.source, subject.state)).or_default() += count;
+    }
+    Ok(counts)
+}
+
+async fn count_by_subject(
+    nats: &NatsClient,
+    source_token: &str,
+) -> NatsResult<Vec<(StoredWebhookSubject, u64)>> {
+    let (_, counts) = store(nats).count(&format!("{SUBJECT_PREFIX}{source_token}.>")).await?;
+    let parse = |(subject, count): (String, u64)| Some((StoredWebhookSubject::parse(&subject)?, count));
+    Ok(counts.into_iter().filter_map(parse).collect())
+}
+
+/// Stores a request, unless one with the same `id` was stored in the last two minutes.
+pub(super) async fn add(
+    nats: &NatsClient,
+    subject: &StoredWebhookSubject,
+    id: &str,
     sealed: Bytes,
+) -> NatsResult<()> {
+    let mut headers = HeaderMap::new();
+    headers.insert(NATS_MESSAGE_ID, id);
+    store(nats).add(&subject.to_string(), headers, sealed).await
 }
 
-impl StoredWebhook {
-    /// Returns the relayed request, or `None` if it is damaged or was stored before the node with `key` joined.
-    pub(super) fn unseal(&self, key: &NodeKey) -> Option<Bytes> {
-        seal::unseal_bytes(&self.sealed, key).map(Bytes::from)
-    }
+/// Deletes a request. It never gives up, because one that stays would be delivered again.
+pub(in crate::nimsforest) async fn delete(nats: &NatsClient, message: &StoredEvent) {
+    let messages = [message];
+    let _ = Poller::without_timeout(RETRY_INTERVAL).until(|| store(nats).delete(&messages)).await;
 }
 
-/// The `message` in a response to `STREAM.MSG.GET`.
-#[derive(Deserialize)]
-struct RawMessage {
-    subject: String,
-    seq: u64,
-    #[serde(default)]
-    data: String,
-}
-
-/// The requests on the stream. All of them can be repeated.
-pub(super) struct WebhookStore {
-    nats: NatsClient,
-}
-
-impl WebhookStore {
-    pub(super) fn new(nats: NatsClient) -> Self {
-        Self { nats }
+/// Replaces a waiting request with a copy on `subject`. Only one that may be forged expires.
+pub(super) async fn park(
+    nats: &NatsClient,
+    message: &StoredEvent,
+    subject: &StoredWebhookSubject,
+) -> NatsResult<()> {
+    let mut notes = message.notes(None);
+    if subject.state.park_cause() == Some(ParkCause::Refused) {
+        notes.push(("Nats-TTL", REFUSED_TTL.to_owned()));
     }
-
-    /// Creates the stream. It has no limits, because nothing may displace a request that has been accepted.
-    pub(super) async fn create(&self) -> NatsResult<()> {
-        let config = json!({
-            "name": WEBHOOK_STREAM, "description": "Webhooks that NimsForest has not accepted yet",
-            "subjects": [format!("{SUBJECT_PREFIX}>")], "retention": "limits", "storage": "file",
-            "allow_msg_ttl": true, "allow_direct": false, "num_replicas": MIN_NODES_FOR_FAILOVER,
-        });
-        self.nats.stream_request("STREAM.CREATE", WEBHOOK_STREAM, None, &config).await.map(drop)
-    }
-
-    /// Returns whether the quota of its source leaves room for a request with `subject`.
-    pub(super) async fn has_room_for(&self, subject: &StoredWebhookSubject) -> NatsResult<bool> {
-        let counts = self.count_by_subject(Some(&subject.source)).await?;
-        let used: usize = counts.iter().map(|(subject, count)| subject.blocks * count).sum();
-        Ok(used + subject.blocks <= QUOTA_BLOCKS)
-    }
-
-    /// Counts the requests by their source and state.
-    pub(super) async fn list(&self) -> NatsResult<Vec<StoredWebhookGroup>> {
-        let mut counts = BTreeMap::<_, u64>::new();
-        for (subject, count) in self.count_by_subject(None).await? {
-            *counts.entry((subject.source, subject.state)).or_default() += count as u64;
-        }
-        Ok(counts
-            .into_iter()
-            .map(|((source, state), count)| StoredWebhookGroup { source, state, count })
-            .collect())
-    }
-
-    async fn count_by_subject(&self, source: Option<&str>) -> NatsResult<Vec<(StoredWebhookSubject, usize)>> {
-        let body = json!({"subjects_filter": StoredWebhookSelection::All.filter(source)});
-        let mut info = hedge_request(|| self.request("STREAM.INFO", &body)).await?;
-        let counts: Option<BTreeMap<String, usize>> =
-            self.nats.parse_response("STREAM.INFO", info["state"]["subjects"].take())?;
-
-        let mut parsed = Vec::new();
-        for (subject, count) in counts.unwrap_or_default() {
-            parsed.extend(StoredWebhookSubject::parse(&subject).map(|subject| (subject, count)));
-        }
-        Ok(parsed)
-    }
-
-    /// Stores a message, unless one with the same `id` was stored in the last two minutes.
-    pub(super) async fn add(
-        &self,
-        subject: &StoredWebhookSubject,
-        id: &str,
-        sealed: Bytes,
-    ) -> NatsResult<()> {
-        let mut headers = HeaderMap::new();
-        headers.insert(NATS_MESSAGE_ID, id);
-        if let StoredWebhookState::Refused { .. } = subject.state {
-            headers.insert("Nats-TTL", REFUSED_TTL);
-        }
-
-        let subject = subject.to_string();
-        let ack = self.nats.request_with_headers(&subject, headers, sealed, REQUEST_TIMEOUT).await?;
-        // An application that subscribes to all subjects may reply too.
-        if ack["stream"] != WEBHOOK_STREAM {
-            return Err(self.nats.request_error(&subject, "the response is not from the stream"));
-        }
-        Ok(())
-    }
-
-    /// Returns the first selected request after the sequence number `after`.
-    pub(super) async fn read_next(
-        &self,
-        selection: StoredWebhookSelection,
-        source: Option<&str>,
-        mut after: u64,
-    ) -> NatsResult<Option<StoredWebhook>> {
-        loop {
-            let body = json!({"seq": after + 1, "next_by_subj": selection.filter(source)});
-            let message: RawMessage = match self.request("STREAM.MSG.GET", &body).await {
-                Err(err) if err.is(NatsApiErrorKind::MessageNotFound) => return Ok(None),
-                response => self.nats.parse_response("STREAM.MSG.GET", response?["message"].take())?,
-            };
-
-            // Only a message that no agent has written can be malformed.
-            let subject = StoredWebhookSubject::parse(&message.subject);
-            if let (Some(subject), Ok(sealed)) = (subject, BASE64_STANDARD.decode(message.data)) {
-                return Ok(Some(StoredWebhook { sequence: message.seq, subject, sealed: sealed.into() }));
-            }
-            after = message.seq;
-        }
-    }
-
-    /// Deletes a request. It never gives up, because one that stays would be delivered again.
-    pub(super) async fn delete(&self, webhook: &StoredWebhook) {
-        let poller = Poller::without_timeout(RETRY_INTERVAL);
-        let sequence = webhook.sequence;
-        while self.request("STREAM.MSG.DELETE", &json!({"seq": sequence, "no_erase": true})).await.is_err() {
-            // A deletion can take effect without a response.
-            if let Err(err) = self.request("STREAM.MSG.GET", &json!({"seq": sequence})).await
-                && (err.is(NatsApiErrorKind::MessageNotFound) || err.is(NatsApiErrorKind::StreamNotFound))
-            {
-                return;
-            }
-            poller.pause().await;
-        }
-    }
-
-    /// Replaces a waiting request with a copy that has `state`.
-    pub(super) async fn set_aside(
-        &self,
-        webhook: &StoredWebhook,
-        state: StoredWebhookState,
-    ) -> NatsResult<()> {
-        let subject = StoredWebhookSubject { state, ..webhook.subject.clone() };
-        self.add(&subject, &format!("copy-of-{}", webhook.sequence), webhook.sealed.clone()).await?;
-        self.delete(webhook).await;
-        Ok(())
-    }
-
-    /// Deletes the selected requests, and returns their number.
-    pub(super) async fn purge(
-        &self,
-        selection: StoredWebhookSelection,
-        source: Option<&str>,
-    ) -> NatsResult<u64> {
-        let body = json!({"filter": selection.filter(source)});
-        let mut response = self.nats.stream_request("STREAM.PURGE", WEBHOOK_STREAM, None, &body).await?;
-        self.nats.parse_response("STREAM.PURGE", response["purged"].take())
-    }
-
-    async fn request(&self, verb: &str, body: &Value) -> NatsResult<Value> {
-        let subject = format!("$JS.API.{verb}.{WEBHOOK_STREAM}");
-        self.nats.request(&subject, body.to_string().into(), REQUEST_TIMEOUT).await
-    }
+    store(nats).replace(message, &subject.to_string(), &notes).await
 }
 
 #[cfg(test)]

@@ -4,16 +4,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use axum::http::StatusCode;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_basics::time::round_to_seconds;
 use forest_core::health::{
     FinishedEvents, NimsforestEventsReport, NimsforestExitReport, NimsforestFailure, ParkCause,
 };
-use forest_core::streams::format_count;
+use forest_core::nats::subjects::subject_covers;
+use forest_core::streams::{format_count, format_name_list};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::event_life::{EventLife, EventObservation};
+use super::ledger::{EventId, EventLedger};
 
 /// Time without progress after which a batch is reported.
 const STALL_THRESHOLD: Duration = Duration::from_mins(2);
@@ -23,33 +27,56 @@ pub const STOP_WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// Time for which an exit is reported. It outlasts the five minutes for which notifications are held back during a change.
 const EXIT_TTL: SignedDuration = SignedDuration::from_mins(10);
 const MAX_REPORTED_EXITS: usize = 8;
-
-/// Identifies a stored event, also across a restore of its stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EventId {
-    pub seq: u64,
-    pub stored_at: Timestamp,
-}
-
-/// The attempts at one event that have failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FailedAttempts {
-    pub count: u32,
-    pub last_cause: ParkCause,
-}
+/// Number of failed attempts at which an outage is reported. The first is repeated within seconds.
+const OUTAGE_THRESHOLD: u32 = 2;
+/// Maximum wait for the ledger to be stored. Nothing may depend on its stream.
+const LEDGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The contents of `RIVER`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueueContents {
-    pub waiting: u64,
+    /// The numbers of waiting events, by subject.
+    pub waiting: BTreeMap<String, u64>,
+    /// Those of these subjects for which a tree is missing.
+    pub unwatched: Vec<String>,
     pub parked: u64,
     pub is_full: bool,
+}
+
+impl QueueContents {
+    fn count_waiting(&self, is_selected: impl Fn(&str) -> bool) -> u64 {
+        self.waiting.iter().filter(|(subject, _)| is_selected(subject)).map(|(_, count)| count).sum()
+    }
+}
+
+/// How far NimsForest's log shows the work of a batch to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BatchProgress {
+    Incomplete,
+    /// Each component has logged its outcomes. If the batch does not end now, another tree's work is in the way.
+    Logged,
+}
+
+/// The reason why a run of NimsForest has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunEnd {
+    /// The agent has stopped it.
+    Stopped,
+    /// It has exited by itself, or was killed.
+    Exited,
 }
 
 #[derive(Debug)]
 struct OpenBatch {
     events: Vec<EventId>,
     advanced_at: Instant,
+    progress: BatchProgress,
+}
+
+impl OpenBatch {
+    fn is_stalled(&self) -> bool {
+        self.advanced_at.elapsed() >= STALL_THRESHOLD
+    }
 }
 
 #[derive(Debug, Default)]
@@ -61,12 +88,11 @@ struct QueueState {
     pause_count: usize,
     /// The process whose planned stop is under way, and the time until which that stop waits for it.
     stop: Option<(u32, Instant)>,
-    failed_attempts: BTreeMap<EventId, FailedAttempts>,
-    contents: Option<QueueContents>,
-    finished: Option<FinishedEvents>,
-    /// The value of `finished` when `contents` was read. A later one would count an event as both waiting and finished.
-    reported_finished: Option<FinishedEvents>,
-    last_failure: Option<NimsforestFailure>,
+    ledger: EventLedger,
+    /// The revision of the ledger that its stream has.
+    stored_revision: u64,
+    /// The contents, with the totals of that moment. Later ones would count an event as both waiting and finished.
+    contents: Option<(QueueContents, FinishedEvents)>,
     /// The reason why the events of the fed process do not stay stored until they are finished.
     risk: Option<String>,
     exits: Vec<NimsforestExitReport>,
@@ -82,9 +108,19 @@ impl QueueState {
         self.open.values().flat_map(|batch| batch.events.iter().copied())
     }
 
-    fn record_failed_attempt(&mut self, event: EventId, last_cause: ParkCause) {
-        let count = self.failed_attempts.get(&event).map_or(0, |attempts| attempts.count) + 1;
-        self.failed_attempts.insert(event, FailedAttempts { count, last_cause });
+    /// Returns the batch that has made no progress for the longest time. One that only waits for another comes last.
+    fn longest_stalled(&self) -> Option<(&String, &OpenBatch)> {
+        let stalled = self.open.iter().filter(|(_, batch)| batch.is_stalled());
+        stalled.min_by_key(|(_, batch)| (batch.progress == BatchProgress::Logged, batch.advanced_at))
+    }
+
+    /// Holds the interruption against the events that NimsForest had when nobody watched it any more.
+    fn suspect_abandoned_events(&mut self) {
+        for event in self.ledger.working_events() {
+            if self.open_events().all(|open| open != event) {
+                self.ledger.observe(event, EventObservation::Suspected(ParkCause::Exits.into()));
+            }
+        }
     }
 }
 
@@ -92,77 +128,119 @@ impl QueueState {
 #[derive(Debug, Clone, Default)]
 pub struct EventQueueHandle(watch::Sender<QueueState>);
 
+/// The calls for the ledger.
+impl EventQueueHandle {
+    /// Reads the ledger.
+    pub fn read<T>(&self, read: impl FnOnce(&EventLedger) -> T) -> T {
+        read(&self.0.borrow().ledger)
+    }
+
+    /// Changes the ledger. It is stored soon afterwards.
+    pub fn update(&self, change: impl FnOnce(&mut EventLedger)) {
+        self.0.send_modify(|state| {
+            change(&mut state.ledger);
+            state.ledger.revision += 1;
+        });
+    }
+
+    /// Prunes the ledger. The next change stores the result.
+    pub fn prune(&self, now: Timestamp, trees: &[String]) {
+        self.0.send_modify(|state| state.ledger.prune(now, trees));
+    }
+
+    /// Records the `status` with which NimsForest has answered a request for `source`.
+    pub fn record_response(&self, source: &str, status: StatusCode) {
+        if status.is_client_error() {
+            self.update(|ledger| ledger.record_refusal(source, status.as_u16()));
+        } else if status.is_success() && self.read(|ledger| ledger.refusals.contains_key(source)) {
+            self.update(|ledger| ledger.refusals.retain(|name, _| name != source));
+        }
+    }
+
+    /// Returns the state of `event`.
+    pub fn life(&self, event: EventId) -> EventLife {
+        self.read(|ledger| ledger.life(event))
+    }
+
+    /// Takes over the `stored` ledger at the start of a run, unless this agent has a newer one.
+    pub fn adopt(&self, stored: EventLedger) {
+        self.0.send_modify(|state| {
+            state.stored_revision = stored.revision;
+            if stored.revision < state.ledger.revision {
+                return;
+            }
+
+            let own_failure = std::mem::replace(&mut state.ledger, stored).last_failure;
+            let failures = state.ledger.last_failure.take().into_iter().chain(own_failure);
+            state.ledger.last_failure = failures.max_by_key(|failure| failure.time);
+            state.suspect_abandoned_events();
+            state.ledger.reset_results();
+            state.ledger.revision += 1;
+        });
+    }
+
+    /// Waits until the ledger has a change that is not stored, and returns it.
+    pub async fn next_unstored(&self) -> EventLedger {
+        let has_changed = |state: &QueueState| state.ledger.revision > state.stored_revision;
+        // The wait cannot fail, because this handle keeps the channel open.
+        let _ = self.0.subscribe().wait_for(has_changed).await.map(drop);
+        self.read(EventLedger::clone)
+    }
+
+    /// Records that the ledger's stream has this `revision`.
+    pub fn record_stored(&self, revision: u64) {
+        self.0.send_modify(|state| state.stored_revision = revision);
+    }
+
+    /// Waits until the changes so far are stored, but only for a second.
+    pub async fn flush(&self) {
+        let revision = self.read(|ledger| ledger.revision);
+        let mut updates = self.0.subscribe();
+        let is_stored = |state: &QueueState| state.stored_revision >= revision || state.fed_pid.is_none();
+        let _ = timeout(LEDGER_TIMEOUT, async { drop(updates.wait_for(is_stored).await) }).await;
+    }
+}
+
 /// The calls of the feeder.
 impl EventQueueHandle {
     /// Records that the process `pid` is fed from now on.
     pub fn begin_run(&self, pid: u32) {
         self.0.send_modify(|state| {
             state.fed_pid = Some(pid);
-            state.finished = Some(FinishedEvents { count: 0, since: round_to_seconds(Timestamp::now()) });
             state.open.clear();
+            state.suspect_abandoned_events();
+            state.ledger.reset_results();
         });
     }
 
-    /// Waits until feeding is not paused, and records that the tree with the filter `tree` gets `events`. If its previous
-    /// batch is still open, that has not made any progress.
+    /// Waits until feeding is not paused, and records that the tree with the filter `tree` gets `events`.
     pub async fn open_batch(&self, tree: &str, events: Vec<EventId>) {
-        let mut updates = self.0.subscribe();
         // The wait cannot fail, because this handle keeps the channel open.
-        let _ = updates.wait_for(|state| !state.is_paused()).await.map(drop);
+        let _ = self.0.subscribe().wait_for(|state| !state.is_paused()).await.map(drop);
 
-        self.0.send_modify(|state| {
-            let advanced_at = state.open.get(tree).map_or_else(Instant::now, |batch| batch.advanced_at);
-            state.open.insert(tree.to_owned(), OpenBatch { events, advanced_at });
-        });
+        self.update(|ledger| events.iter().for_each(|event| ledger.observe(*event, EventObservation::Begun)));
+        let batch = OpenBatch { events, advanced_at: Instant::now(), progress: BatchProgress::Incomplete };
+        self.0.send_modify(|state| drop(state.open.insert(tree.to_owned(), batch)));
     }
 
-    /// Records that the open batch of `tree` has made progress.
-    pub fn record_progress(&self, tree: &str) {
+    /// Records that the open batch of `tree` has made `progress`.
+    pub fn record_progress(&self, tree: &str, progress: BatchProgress) {
         self.0.send_modify(|state| {
             if let Some(batch) = state.open.get_mut(tree) {
                 batch.advanced_at = Instant::now();
+                batch.progress = progress;
             }
         });
     }
 
-    /// Ends the open batch of `tree`. With a `failure`, its events are still stored, and have one more failed attempt.
-    pub fn close_batch(&self, tree: &str, failure: Option<ParkCause>) {
-        self.0.send_modify(|state| {
-            for event in state.open.remove(tree).into_iter().flat_map(|batch| batch.events) {
-                match failure {
-                    Some(cause) => state.record_failed_attempt(event, cause),
-                    None => drop(state.failed_attempts.remove(&event)),
-                }
-            }
-        });
-    }
-
-    /// Counts events that NimsForest has finished, and that are no longer stored.
-    pub fn record_finished(&self, count: usize) {
-        self.0.send_modify(|state| {
-            if let Some(finished) = &mut state.finished {
-                finished.count += count as u64;
-            }
-        });
-    }
-
-    /// Makes `message` the last failure.
-    pub fn record_failure(&self, message: String) {
-        let time = round_to_seconds(Timestamp::now());
-        self.0.send_modify(|state| state.last_failure = Some(NimsforestFailure { time, message }));
-    }
-
-    /// Returns the failed attempts at `event`, if there were any.
-    pub fn failed_attempts(&self, event: EventId) -> Option<FailedAttempts> {
-        self.0.borrow().failed_attempts.get(&event).copied()
+    /// Ends the open batch of `tree`.
+    pub fn close_batch(&self, tree: &str) {
+        self.0.send_modify(|state| drop(state.open.remove(tree)));
     }
 
     /// Records what the stream holds.
     pub fn set_contents(&self, contents: QueueContents) {
-        self.0.send_modify(|state| {
-            state.contents = Some(contents);
-            state.reported_finished = state.finished;
-        });
+        self.0.send_modify(|state| state.contents = Some((contents, state.ledger.totals)));
     }
 
     /// Sets the reason why a stop of the fed process can lose events, or ends that warning.
@@ -208,11 +286,9 @@ impl EventQueueHandle {
     /// Waits until the open batches are finished, apart from stalled ones, or until `deadline`. Returns whether none is left.
     pub async fn wait_for_open_batches(&self, deadline: Instant) -> bool {
         let mut updates = self.0.subscribe();
-        let is_stalled = |batch: &OpenBatch| batch.advanced_at.elapsed() >= STALL_THRESHOLD;
-        let _ = timeout_at(deadline, async {
-            drop(updates.wait_for(|state| state.open.values().all(is_stalled)).await);
-        })
-        .await;
+        let are_over = |state: &QueueState| state.open.values().all(OpenBatch::is_stalled);
+        let _ = timeout_at(deadline, async { drop(updates.wait_for(are_over).await) }).await;
+        self.flush().await;
         self.open_count() == 0
     }
 
@@ -221,29 +297,35 @@ impl EventQueueHandle {
         self.0.borrow().fed_pid
     }
 
-    /// Records that the fed process is gone, and returns the number of events that it has not finished. With a `failure`,
-    /// each of them has one more failed attempt.
-    pub fn end_run(&self, failure: Option<ParkCause>) -> u64 {
-        let open: Vec<_> = self.0.borrow().open_events().collect();
+    /// Records that the fed process is gone, and returns the number of events that it has not finished. If a batch was
+    /// stalled, only its events are suspected.
+    pub fn end_run(&self, end: RunEnd) -> u64 {
+        let count = self.open_count();
         self.0.send_modify(|state| {
-            if let Some(cause) = failure {
-                for event in &open {
-                    state.record_failed_attempt(*event, cause);
+            let hung_tree = state.longest_stalled().map(|(tree, _)| tree.clone());
+            for (tree, batch) in std::mem::take(&mut state.open) {
+                let observation = match (&hung_tree, end) {
+                    (Some(hung), _) if *hung == tree => EventObservation::Suspected(ParkCause::Hangs.into()),
+                    (None, RunEnd::Exited) => EventObservation::Suspected(ParkCause::Exits.into()),
+                    _ => EventObservation::Excused,
+                };
+                for event in batch.events {
+                    state.ledger.observe(event, observation.clone());
                 }
+                state.ledger.revision += 1;
             }
             state.fed_pid = None;
-            state.reported_finished = None;
-            state.open.clear();
+            state.contents = None;
             state.risk = None;
         });
-        open.len() as u64
+        count
     }
 
     /// Reports an exit that nobody has asked for.
     pub fn record_exit(&self, exit: NimsforestExitReport) {
         tracing::warn!("{}", exit.describe());
         self.0.send_modify(|state| {
-            state.last_failure = Some(NimsforestFailure { time: exit.time, message: exit.describe() });
+            state.ledger.last_failure = Some(NimsforestFailure { time: exit.time, message: exit.describe() });
             state.exits.push(exit);
             state.exits.drain(..state.exits.len().saturating_sub(MAX_REPORTED_EXITS));
         });
@@ -267,56 +349,86 @@ impl EventQueueHandle {
         self.0.borrow().open_events().map(|event| event.stored_at).min()
     }
 
-    /// Describes the first event of the batch that has made no progress for the longest time, and returns that time.
+    /// Describes the batch that has made no progress for two minutes or more, and returns that time.
     pub fn longest_stall(&self) -> Option<(String, Duration)> {
         let state = self.0.borrow();
-        let (tree, batch) = state.open.iter().min_by_key(|(_, batch)| batch.advanced_at)?;
-        Some((format!("event {} on {tree}", batch.events.first()?.seq), batch.advanced_at.elapsed()))
+        let (tree, batch) = state.longest_stalled()?;
+        let events = match batch.events[..] {
+            [event] => format!("event {}", event.seq),
+            ref events => format!("a batch of {} events", events.len()),
+        };
+        Some((format!("{events} on {tree}"), batch.advanced_at.elapsed()))
     }
 
     /// Returns the part of the health report. Only the `is_active` node knows the stream's contents.
     pub fn report(&self, is_active: bool) -> NimsforestEventsReport {
         let state = self.0.borrow();
-        let contents = state.contents.filter(|_| is_active);
         let is_recent = |exit: &&NimsforestExitReport| Timestamp::now().duration_since(exit.time) < EXIT_TTL;
-        NimsforestEventsReport {
-            waiting: contents.map(|contents| contents.waiting),
-            parked: contents.map(|contents| contents.parked),
-            finished: state.reported_finished.filter(|_| is_active),
-            last_failure: state.last_failure.clone(),
+        let report = NimsforestEventsReport {
+            last_failure: state.ledger.last_failure.clone(),
             unfinished: state.open_events().count() as u64,
             exits: state.exits.iter().filter(is_recent).cloned().collect(),
-            uses_holding_stream: false,
+            ..NimsforestEventsReport::default()
+        };
+
+        let Some((contents, totals)) = state.contents.as_ref().filter(|_| is_active) else { return report };
+        NimsforestEventsReport {
+            waiting: Some(contents.count_waiting(|_| true)),
+            parked: Some(contents.parked),
+            finished: Some(*totals),
+            components: state.ledger.components.clone(),
+            refusing_sources: state.ledger.refusals.clone(),
+            ..report
         }
     }
 
     /// Returns the warnings of the active node, the most urgent first.
     pub fn faults(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
-        if let Some((event, time)) = self.longest_stall().filter(|(_, time)| *time >= STALL_THRESHOLD) {
+        if let Some((event, time)) = self.longest_stall() {
             let minutes = format_count(time.as_secs() / 60, "minute");
             let message = format!("NimsForest has made no progress with {event} for {minutes}");
             faults.push(Fault::new(Reason::NimsforestStalled, message));
         }
 
         let state = self.0.borrow();
-        let contents = state.contents.unwrap_or_default();
-        if contents.is_full {
-            let message =
-                format!("NimsForest's queue is full with {} events", contents.waiting + contents.parked);
-            faults.push(Fault::new(Reason::NimsforestQueueFull, message).mark_public());
-        }
         if let Some(risk) = &state.risk {
             let message = format!("a stop or a crash of NimsForest can lose events, because {risk}");
             faults.push(Fault::new(Reason::NimsforestMayLoseEvents, message));
         }
+        let Some((contents, _)) = &state.contents else { return faults };
+        if contents.is_full {
+            let count = contents.count_waiting(|_| true) + contents.parked;
+            let message = format!("NimsForest's queue is full with {count} events");
+            faults.push(Fault::new(Reason::NimsforestQueueFull, message).mark_public());
+        }
+        faults.extend(outage_faults(&state.ledger, contents));
         if contents.parked > 0 {
             let events = format_count(contents.parked, "parked event");
             let message = format!("NimsForest has {events} that it could not finish");
             faults.push(Fault::new(Reason::NimsforestEventsParked, message).mark_public());
         }
+        if !contents.unwatched.is_empty() {
+            let count = contents.unwatched.iter().filter_map(|subject| contents.waiting.get(subject)).sum();
+            let summary =
+                format!("NimsForest has {} that no tree watches", format_count(count, "waiting event"));
+            let message =
+                format!("{summary}, on {}", format_name_list(&contents.unwatched).replace('`', "'"));
+            faults.push(Fault::new(Reason::NimsforestEventsUnwatched, message).with_public_message(summary));
+        }
         faults
     }
+}
+
+/// Returns one warning for each service that pauses trees.
+fn outage_faults(ledger: &EventLedger, contents: &QueueContents) -> Vec<Fault> {
+    let mut by_service = BTreeMap::new();
+    for (tree, pause) in ledger.pauses.iter().filter(|(_, pause)| pause.attempts >= OUTAGE_THRESHOLD) {
+        let (_, count) = by_service.entry(pause.outage.service).or_insert((&pause.outage, 0));
+        // The event at which the tree waits may be newer than the contents.
+        *count += contents.count_waiting(|subject| subject_covers(tree, subject)).max(1);
+    }
+    by_service.into_values().map(|(outage, count)| outage.to_fault(count)).collect()
 }
 
 /// Keeps further batches from NimsForest.
@@ -366,32 +478,66 @@ mod tests {
             assert!(!queue.wait_for_open_batches(queue.begin_stop(7)).await);
         }
 
-        assert_eq!(started_at.elapsed(), STOP_WAIT_LIMIT);
+        assert_eq!(started_at.elapsed(), STOP_WAIT_LIMIT + 2 * LEDGER_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
     async fn batch_without_progress_is_reported_after_two_minutes_and_delays_no_stop() {
         let queue = with_open_chat().await;
         advance(STALL_THRESHOLD / 2).await;
-        queue.record_progress("river.chat");
+        queue.record_progress("river.chat", BatchProgress::Incomplete);
         advance(STALL_THRESHOLD / 2).await;
         assert_eq!(queue.faults(), []);
 
         advance(STALL_THRESHOLD / 2).await;
 
         assert!(queue.faults()[0].message.ends_with("event 4 on river.chat for 2 minutes"));
+        queue.record_stored(u64::MAX);
         assert_eq!(queue.wait_for_open_batches(queue.begin_stop(7)).now_or_never(), Some(false));
     }
 
     #[tokio::test]
-    async fn only_an_exit_with_a_failure_counts_against_the_open_events() {
+    async fn exit_counts_against_the_open_events_and_a_planned_stop_does_not() {
+        for (end, suspicions) in [(RunEnd::Stopped, 0), (RunEnd::Exited, 1)] {
+            let queue = with_open_chat().await;
+
+            assert_eq!(queue.end_run(end), 1);
+
+            assert_eq!(queue.life(EVENT).suspicions().count, suspicions);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hang_is_not_held_against_a_tree_whose_work_is_logged() {
         let queue = with_open_chat().await;
-        assert_eq!(queue.end_run(None), 1);
-        assert_eq!(queue.failed_attempts(EVENT), None);
+        queue.record_progress("river.chat", BatchProgress::Logged);
+        advance(Duration::from_secs(1)).await;
+        let hung = EventId { seq: 5, ..EVENT };
+        queue.open_batch("river.mail", vec![hung]).await;
+        advance(STALL_THRESHOLD).await;
 
-        queue.open_batch("river.chat", vec![EVENT]).await;
-        queue.end_run(Some(ParkCause::Exits));
+        queue.end_run(RunEnd::Stopped);
 
-        assert_eq!(queue.failed_attempts(EVENT).map(|attempts| attempts.count), Some(1));
+        assert_eq!(queue.life(hung).suspicions().last_cause, Some(ParkCause::Hangs));
+        assert_eq!(queue.life(EVENT), EventLife::default());
+    }
+
+    #[tokio::test]
+    async fn attempts_and_totals_survive_the_death_of_the_agent() {
+        let mut stored = EventLedger::default();
+        stored.totals.count = 22;
+        for _ in 0..3 {
+            let queue = EventQueueHandle::default();
+            queue.begin_run(7);
+            queue.adopt(stored);
+            queue.open_batch("river.chat", vec![EVENT]).await;
+            stored = queue.next_unstored().await;
+        }
+
+        let successor = EventQueueHandle::default();
+        successor.adopt(stored);
+
+        assert!(matches!(successor.life(EVENT), EventLife::Ended(_)));
+        assert_eq!(successor.read(|ledger| (ledger.totals.count, ledger.totals.failures)), (22, 3));
     }
 }

@@ -3,6 +3,7 @@
 use forest_basics::time::format_duration;
 use forest_core::health::{ApplicationSummary, NimsforestFailure};
 use forest_core::status_page::widgets::seconds_since;
+use forest_core::streams::format_count;
 use jiff::{SignedDuration, Timestamp};
 
 use crate::sanitize;
@@ -17,8 +18,12 @@ pub(super) fn render(summary: ApplicationSummary<'_>, now: Timestamp) -> Text {
     let mut lines = Text::default();
     if let Some(counts) = summary.counts {
         let by_state = counts.by_state.map(|(state, count)| format!("{count} {state}"));
-        let events = format!("{} (in a run of {})", by_state.join(", "), age(counts.since));
+        let failures = format_count(counts.failures, "failed attempt");
+        let events = format!("{}, {failures} (in {})", by_state.join(", "), age(counts.since));
         lines.push(Text::field("events", events));
+    }
+    for refusal in summary.describe_refusals() {
+        lines.push(Text::field("refused", refusal));
     }
     if let Some(NimsforestFailure { time, message }) = summary.last_failure {
         // It may quote a sender, whose backticks must not be displayed as a command.

@@ -74,18 +74,33 @@ impl Reason {
                 | Self::NimsforestEventsParked
                 | Self::NimsforestStalled
                 // Any sender can cause these, and their cure may take a command.
+                | Self::NimsforestEventsUnwatched
                 | Self::NimsforestWebhookUnfit
                 | Self::NimsforestWebhooksRefused
                 | Self::NimsforestWebhooksWaiting
                 // Only a log line shows these, and a client or a sender can cause one.
                 | Self::StoreErrorLogged
-                | Self::NimsforestScriptError
-                | Self::NimsforestEventFailed
+                | Self::NimsforestAiUnavailable
+                | Self::NimsforestTelegramUnavailable
+                | Self::NimsforestCannotWrite
                 | Self::NimsforestUndecodableMessage
                 // The agent recovers by itself, and only an upgrade ends a panic that recurs.
                 | Self::AgentPanicked
                 // The loss is in the past, and neither waiting nor a rollback would undo it.
                 | Self::NimsforestWriteLost
+        )
+    }
+
+    /// Returns whether this reason says that NimsForest's events wait or are parked. No command causes that, and only the
+    /// node that counts the events knows when it has ended.
+    #[must_use]
+    pub fn holds_events_back(self) -> bool {
+        matches!(
+            self,
+            Self::NimsforestAiUnavailable
+                | Self::NimsforestTelegramUnavailable
+                | Self::NimsforestCannotWrite
+                | Self::NimsforestEventsParked
         )
     }
 

@@ -263,6 +263,9 @@ fn effect_of(name: HealthCheckName, reason: Option<Reason>) -> &'static str {
             "the server loses its copy of all messages when it stops"
         }
         (_, Some(Reason::GateFailed)) => "messages may be missing, and no other node may restart",
+        (_, Some(reason)) if reason.holds_events_back() => {
+            "these events are kept, but their work is not done"
+        }
         (_, Some(reason)) if reason.code().starts_with("nimsforest_") => {
             "NimsForest may not do all of its work"
         }

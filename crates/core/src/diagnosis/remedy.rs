@@ -165,8 +165,7 @@ impl RemedyImpact {
             ["morpheus", "teardown" | "shrink", ..]
             | ["morpheus", "node", "replace", ..]
             | ["morpheus", "auth", "revoke", ..]
-            | ["morpheus", "parked", "discard", ..]
-            | ["morpheus", "webhooks", "discard", ..]
+            | ["morpheus", "queue", "discard", ..]
             | ["forest-agent", "forget", ..] => Self::Removes,
             ["morpheus", "node", "restart", ..] | ["forest-agent", "restart", ..] => Self::Restarts,
             _ => Self::Harmless,

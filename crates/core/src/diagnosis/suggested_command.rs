@@ -158,12 +158,9 @@ pub fn equivalent_for_unmanaged_forest(line: &str, forest: &str) -> Option<Adapt
         ["upgrade", ..] => (agent("upgrade", &["--engine", "URL", "--engine-sha256", "HEX"]), IN_TURN),
         // An agent lists its streams only for its own machine and its peers.
         ["stream", "list", _, ref options @ ..] => (agent("streams", options), "a node"),
-        ["parked", command, _, ref options @ ..] => (agent(&format!("parked {command}"), options), "a node"),
+        ["queue", command, _, ref options @ ..] => (agent(&format!("queue {command}"), options), "a node"),
         ["stream", command @ ("read" | "replay" | "verify" | "rebalance"), _, ref options @ ..] => {
             (agent(command, options), "a node")
-        }
-        ["webhooks", command, _, ref options @ ..] => {
-            (agent(&format!("webhooks {command}"), options), "a node")
         }
         ["ssh", _, node, "--", ref command @ ..] => (command.join(" "), node),
         _ => return None,

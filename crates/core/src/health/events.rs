@@ -1,5 +1,8 @@
 //! NimsForest's events in the health report.
 
+use std::collections::BTreeMap;
+
+use forest_basics::sanitize;
 use forest_basics::time::{Rfc3339Schema, rfc3339};
 use jiff::Timestamp;
 use schemars::JsonSchema;
@@ -16,12 +19,18 @@ pub struct NimsforestEventsReport {
     pub waiting: Option<u64>,
     /// Number of parked events. Only the active node reports it.
     pub parked: Option<u64>,
-    /// The events that the current run of NimsForest has finished. Only the active node reports it.
+    /// The events that have ended, on any node. Only the active node reports it.
     #[serde(default)]
     pub finished: Option<FinishedEvents>,
-    /// The last exit, parked event or logged error that this node's agent has seen, or `null` if there was none.
+    /// The last exit, failed event or lost write that this node's agent knows of, or `null` if there was none.
     #[serde(default)]
     pub last_failure: Option<NimsforestFailure>,
+    /// The results of each component in the current run, by its kind and name. Only the active node reports them.
+    #[serde(default)]
+    pub components: BTreeMap<String, ComponentResults>,
+    /// The sources whose latest requests NimsForest has all refused, by name. Only the active node reports them.
+    #[serde(default)]
+    pub refusing_sources: BTreeMap<String, SourceRefusals>,
     /// Number of waiting events on which NimsForest is working on this node.
     pub unfinished: u64,
     /// The unplanned exits of the last ten minutes that this node knows of, oldest first.
@@ -31,14 +40,61 @@ pub struct NimsforestEventsReport {
     pub uses_holding_stream: bool,
 }
 
-/// The events that one run of NimsForest has finished, including those for which it has logged an error.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+/// The totals of a forest's events.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FinishedEvents {
-    /// Their number.
+    /// Number of events whose work has succeeded.
     pub count: u64,
-    /// The time at which the agent began to feed that run.
+    /// Number of events for which a script has returned nothing.
+    #[serde(default)]
+    pub ignored: u64,
+    /// Number of attempts at an event that have failed, including those in an outage.
+    #[serde(default)]
+    pub failures: u64,
+    /// The time at which the agents began to count.
     #[schemars(with = "Rfc3339Schema")]
     pub since: Timestamp,
+}
+
+/// What one tree, treehouse, nim or songbird has done with its input in a run of NimsForest. An outage does not count.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct ComponentResults {
+    /// Number of inputs that it has handled.
+    pub succeeded: u64,
+    /// Number of inputs for which its script has returned nothing.
+    pub ignored: u64,
+    /// Number of inputs on which it has failed.
+    pub failed: u64,
+    /// The last error that it has logged.
+    pub last_error: Option<String>,
+    /// Whether it has handled an input in an earlier run.
+    pub has_worked_before: bool,
+    /// The time at which it last got an input, in any run.
+    #[schemars(with = "Option<Rfc3339Schema>")]
+    pub last_input_at: Option<Timestamp>,
+}
+
+/// The requests for a source that NimsForest has refused since it last accepted one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SourceRefusals {
+    /// Their number.
+    pub count: u64,
+    /// The HTTP status of the last one.
+    pub status: u16,
+    /// The time of the last one.
+    #[schemars(with = "Rfc3339Schema")]
+    pub time: Timestamp,
+}
+
+impl SourceRefusals {
+    fn describe(self, source: &str) -> String {
+        let requests = match self.count {
+            1 => "its last request".to_owned(),
+            count => format!("all of its last {count} requests"),
+        };
+        let hint = if self.status == 401 { ", as with a wrong secret" } else { "" };
+        format!("source {} has refused {requests} with status {}{hint}", sanitize::line(source), self.status)
+    }
 }
 
 /// Something that went wrong in NimsForest.
@@ -54,19 +110,23 @@ pub struct NimsforestFailure {
 /// The reports of a forest's nodes on NimsForest's work, for `status` and the status page.
 #[derive(Debug, Clone, Copy)]
 pub struct ApplicationSummary<'a> {
-    /// The events of the current run, or `None` while no node counts them.
+    /// The forest's events, or `None` while no node counts them.
     pub counts: Option<EventCounts>,
     /// The latest failure on any node.
     pub last_failure: Option<&'a NimsforestFailure>,
+    /// The report of the node that counts the events.
+    pub active: Option<&'a NimsforestEventsReport>,
 }
 
-/// The events of NimsForest's current run, with those that earlier runs have left.
+/// The numbers of a forest's events.
 #[derive(Debug, Clone, Copy)]
 pub struct EventCounts {
-    /// The start of the run.
+    /// The time at which the agents began to count.
     pub since: Timestamp,
-    /// The numbers of accepted, finished, waiting and parked events, each with that word.
-    pub by_state: [(&'static str, u64); 4],
+    /// The numbers of accepted, finished, waiting, parked and ignored events, each with that word.
+    pub by_state: [(&'static str, u64); 5],
+    /// Number of failed attempts.
+    pub failures: u64,
 }
 
 impl<'a> ApplicationSummary<'a> {
@@ -76,23 +136,37 @@ impl<'a> ApplicationSummary<'a> {
         events.clone().next()?;
 
         let failures = events.clone().filter_map(|events| events.last_failure.as_ref());
+        // A node that is cut off may still take itself for the active one, but counts nothing more.
+        let active = events.filter(|events| events.counts().is_some());
+        let active = active.max_by_key(|events| events.finished.map(|totals| (totals.since, totals.count)));
         Some(Self {
-            // A node that is cut off may still take itself for the active one.
-            counts: events.filter_map(NimsforestEventsReport::counts).max_by_key(|counts| counts.since),
+            counts: active.and_then(NimsforestEventsReport::counts),
             last_failure: failures.max_by_key(|failure| failure.time),
+            active,
         })
+    }
+
+    /// Returns a sentence for each source whose latest requests were all refused.
+    pub fn describe_refusals(self) -> impl Iterator<Item = String> {
+        let sources = self.active.into_iter().flat_map(|events| &events.refusing_sources);
+        sources.map(|(source, refusals)| refusals.describe(source))
     }
 }
 
 impl NimsforestEventsReport {
     fn counts(&self) -> Option<EventCounts> {
-        let FinishedEvents { count: finished, since } = self.finished?;
+        let FinishedEvents { count: finished, ignored, failures, since } = self.finished?;
         let waiting = self.waiting?;
         let parked = self.parked?;
-        let accepted = finished.saturating_add(waiting).saturating_add(parked);
-        let by_state =
-            [("accepted", accepted), ("finished", finished), ("waiting", waiting), ("parked", parked)];
-        Some(EventCounts { since, by_state })
+        let accepted = [finished, waiting, parked, ignored].into_iter().fold(0, u64::saturating_add);
+        let by_state = [
+            ("accepted", accepted),
+            ("finished", finished),
+            ("waiting", waiting),
+            ("parked", parked),
+            ("ignored", ignored),
+        ];
+        Some(EventCounts { since, by_state, failures })
     }
 }
 
@@ -145,10 +219,22 @@ impl NimsforestExitReport {
 pub enum ParkCause {
     /// NimsForest cannot decode its envelope.
     Undecodable,
+    /// A component has logged an error for it.
+    Failed,
     /// NimsForest kept exiting while it worked on the event.
     Exits,
     /// NimsForest kept failing to write its result to `HUMUS`.
     FailedWrites,
+    /// NimsForest kept making no progress with it.
+    Hangs,
+    /// NimsForest's log did not show its outcome.
+    UnknownOutcome,
+    /// It kept getting a status of 500 or above, while other events succeeded.
+    ServerErrors,
+    /// NimsForest has refused the stored webhook. It is kept for a day.
+    Refused,
+    /// The active node could not read the stored webhook, because that node joined the forest later.
+    Unreadable,
 }
 
 impl ParkCause {
@@ -157,8 +243,14 @@ impl ParkCause {
     pub fn describe(self) -> &'static str {
         match self {
             Self::Undecodable => "not a valid envelope",
-            Self::Exits => "NimsForest exits",
+            Self::Failed => "a component has failed",
+            Self::Exits => "NimsForest exited at this event",
             Self::FailedWrites => "its result is not stored",
+            Self::Hangs => "NimsForest hung at this event",
+            Self::UnknownOutcome => "NimsForest's log did not show the outcome",
+            Self::ServerErrors => "it kept getting a server error",
+            Self::Refused => "NimsForest has refused this webhook",
+            Self::Unreadable => "only older nodes can read this webhook",
         }
     }
 }

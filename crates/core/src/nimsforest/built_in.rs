@@ -11,6 +11,14 @@ pub struct BuiltInComponent {
     pub outputs: &'static [&'static str],
 }
 
+impl BuiltInComponent {
+    /// Returns the name under which the health report has its results.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!("{} for {}", self.name, self.input)
+    }
+}
+
 /// The built-in trees. Each has its own consumer on `RIVER`.
 pub const BUILT_IN_TREES: [BuiltInComponent; 2] = [
     component("PaymentTree", "river.stripe.webhook", &["payment.completed", "payment.failed"]),

@@ -117,6 +117,12 @@ pub struct Component<'a> {
 }
 
 impl<'a> Component<'a> {
+    /// Returns the name under which the health report has its results.
+    #[must_use]
+    pub fn label(&self) -> String {
+        format!("{} {}", self.kind, self.name)
+    }
+
     fn new(kind: ComponentKind, name: &'a str, input: &str, publishes: &str, file: &'a str) -> Self {
         let output = Some(publishes).filter(|subject| !subject.is_empty()).map(template_to_filter);
         Self { kind, name, input: input.to_owned(), output, file: Some(file).filter(|file| !file.is_empty()) }

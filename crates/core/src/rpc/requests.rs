@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{BackedUpStream, BackupIdentity};
 use crate::backup_location::{BackupId, BucketAccess};
-use crate::output::ParkedAction;
+use crate::output::{EventState, QueueAction, StoredEventId};
 use crate::signed_document::{OperatorPins, SignedForestDocument};
 use crate::spec::ForestSpec;
 use crate::spec::server_config::ServerConfig;
@@ -47,26 +47,6 @@ pub struct Reboot;
 /// Sends a test message and a heartbeat. The result has the keys of the spec whose URLs have accepted them.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct TestNotifications;
-
-/// Counts the webhooks that were stored while no NimsForest was operational, and that it has not accepted since.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub struct ListWebhooks;
-
-/// Sends the stored webhooks that NimsForest has refused to it again.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct DeliverWebhooks {
-    /// The name of a source in forest.yaml, or `None` for all.
-    pub source: Option<String>,
-}
-
-/// Deletes the stored webhooks that NimsForest has refused.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct DiscardWebhooks {
-    /// The name of a source in forest.yaml, or `None` for all.
-    pub source: Option<String>,
-    /// Whether those that still wait for NimsForest are deleted too.
-    pub includes_waiting: bool,
-}
 
 /// Switches to other binaries. Only another server causes a restart. Repeating it skips what is already done.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -203,13 +183,26 @@ pub struct Rejoin {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct SelfReport;
 
-/// Lists, shows, replays or discards NimsForest's parked events.
+/// Lists, shows, replays or discards NimsForest's events, and the webhooks that were stored for it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ParkedEvents {
+pub struct QueueEvents {
     /// The action on them.
-    pub action: ParkedAction,
-    /// The ids of the events. An empty list selects all.
-    pub ids: Vec<u64>,
+    pub action: QueueAction,
+    /// The ids of the events. If there are any, `source` and `state` do not apply.
+    pub ids: Vec<StoredEventId>,
+    /// The name of a source in forest.yaml or a subject, or `None` for all.
+    pub source: Option<String>,
+    /// The state of the events. By default a list has all, and the other actions take the parked ones.
+    pub state: Option<EventState>,
+    /// Maximum number of events in each state that are listed or shown.
+    pub limit: u16,
+}
+
+impl QueueEvents {
+    /// The limit with which a list fits the screen of a phone.
+    pub const DEFAULT_LIMIT: u16 = 10;
+    /// The limits that a command accepts.
+    pub const LIMITS: std::ops::RangeInclusive<i64> = 1..=1000;
 }
 
 /// Returns the clients of the whole forest.

@@ -13,10 +13,14 @@ pub(super) fn render_section(summary: ApplicationSummary<'_>, now: Timestamp) ->
                 @for (state, count) in counts.by_state {
                     div { dt { (state) } dd id={ "events-" (state) } { (format_number(count)) } }
                 }
+                div { dt { "failed attempts" } dd #events-failures { (format_number(counts.failures)) } }
             }
-            p .muted { "Counted since the current run began, " (render_age(counts.since, now)) "." }
+            p .muted { "Counting began " (render_age(counts.since, now)) "." }
         } @else {
             p .muted { "No node counts events now." }
+        }
+        @for refusal in summary.describe_refusals() {
+            p .refusing-source { span .muted { "Refused: " } (refusal) }
         }
         @if let Some(failure) = summary.last_failure {
             // It may quote a sender, whose backticks must not become a command.

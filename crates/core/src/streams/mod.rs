@@ -80,6 +80,8 @@ pub const PERMANENT_MESSAGES_CURE: &str = "to keep them, set subject_delete_mark
 pub const RIVER: &str = "RIVER";
 /// The stream in which agents of release 0.1 keep messages for [`RIVER`]. Later ones empty and delete it.
 pub const HELD: &str = "HELD";
+/// The stream in which the agents keep NimsForest's finished and ignored events for a day, and their counts.
+pub const HISTORY_STREAM: &str = "FOREST_EVENTS";
 /// The stream that NimsForest's `decomposer` consumer reads.
 pub const HUMUS: &str = "HUMUS";
 /// NimsForest's consumer of [`HUMUS`]. It is the only one that is kept across runs.

@@ -38,7 +38,8 @@ pub use self::command::{ChildCommand, inherited_env};
 pub use self::handle::ChildProcessSupervisorHandle;
 pub use self::limits::{ChildLogLimits, SupervisorLimits};
 pub use self::log::{
-    CHILD_OUTPUT_TARGET, ChildLogFilter, ChildLogLineRetentionClass, LOG_DIR, RetainedLogLine, RetainedRunLog,
+    CHILD_OUTPUT_TARGET, ChildLogFilter, ChildLogLineRetentionClass, LOG_DIR, LogRotationGate,
+    LogRotationHold, RetainedLogLine, RetainedRunLog,
 };
 pub use self::request::ChildProcessControlRequest;
 pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};

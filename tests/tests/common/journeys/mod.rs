@@ -15,6 +15,7 @@ mod deaths;
 mod deploy;
 mod devices;
 mod external;
+mod failures;
 mod faults;
 mod forest;
 mod gate;
@@ -234,6 +235,10 @@ journeys! {
         queue::kill_loses_no_event(3),
         queue::undecodable_event_is_parked_until_it_is_discarded(3),
         queue::planned_stops_repeat_nothing_and_wait_for_no_backlog(3),
+    }
+
+    Slow nimsforest_failures on cloud_nimsforest {
+        failures::failed_work_is_kept_tried_again_and_shown(1),
     }
 
     Slow automatic_certificates on cloud_nimsforest_with_short_certificates {

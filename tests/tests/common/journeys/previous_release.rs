@@ -90,7 +90,7 @@ fn park(forest: &JourneyForest, payments: &[u64]) {
 fn replay(forest: &JourneyForest, payments: &[u64]) {
     assert!(!payments_in_soil(&forest.connect()).unwrap().contains(&payments[0]));
 
-    assert_eq!(forest.run_ok("parked replay grove")["count"], payments.len());
+    assert_eq!(forest.run_ok("queue replay grove")["count"], payments.len());
 
     wait_until_in_soil(forest, payments);
     wait_until_nothing_is_parked(forest);

@@ -87,16 +87,19 @@ pub(super) fn undecodable_event_is_parked_until_it_is_discarded(journey: &mut Jo
     let is_parked = |finding: &Value| finding["reason"] == "nimsforest_events_parked";
     let finding =
         wait_until("doctor names the event", || doctor_findings(forest).into_iter().find(is_parked));
-    assert!(finding["next"].as_str().unwrap().contains("`morpheus parked show grove`"), "{finding:#}");
-    let shown = forest.run_ok("parked show grove");
+    assert!(finding["next"].as_str().unwrap().contains("`morpheus queue show grove`"), "{finding:#}");
+    let shown = forest.run_ok("queue show grove");
     let event = &shown["events"][0];
-    assert!(event["message"] == "not JSON" && event["subject"] == "river.general.canary", "{shown:#}");
+    assert!(event["body"] == "not JSON" && event["subject"] == "river.general.canary", "{shown:#}");
 
-    assert_eq!(forest.run("parked replay grove --id 999999").json()["error"]["reason"], "not_parked");
-    assert_eq!(forest.run_ok(&format!("parked replay grove --id {}", event["id"]))["count"], 1);
-    let list = || forest.run_ok("parked list grove")["events"][0]["id"].as_u64();
-    wait_for_value("the event is parked again", list, |id| *id > event["id"].as_u64());
+    assert_eq!(forest.run("queue replay grove --id 999999").json()["error"]["reason"], "event_unknown");
+    assert_eq!(
+        forest.run_ok(&format!("queue replay grove --id {}", event["id"].as_str().unwrap()))["count"],
+        1
+    );
+    let list = || forest.run_ok("queue list grove --state parked")["events"][0]["id"].take();
+    wait_for_value("the event is parked again", list, |id| id.is_string() && *id != event["id"]);
 
-    assert_eq!(forest.run_ok("parked discard grove")["count"], 1);
+    assert_eq!(forest.run_ok("queue discard grove")["count"], 1);
     wait_for_value("the finding has ended", || doctor_findings(forest), |all| !all.iter().any(is_parked));
 }

@@ -79,20 +79,18 @@ fn forged_webhook_is_reported_until_it_is_discarded(forest: &JourneyForest) {
         findings.find(|finding| finding["reason"] == "nimsforest_webhooks_refused").map(ToString::to_string)
     };
     let problem = wait_until("doctor reports the refused webhook", find_problem);
-    let [deliver, discard] = ["webhooks deliver grove", "webhooks discard grove"];
-    assert!(
-        [deliver, discard].iter().all(|line| problem.contains(&format!("`morpheus {line}`"))),
-        "{problem}"
-    );
+    let [replay, list] = ["queue replay grove", "queue list grove --state parked"];
+    assert!([replay, list].iter().all(|line| problem.contains(&format!("`morpheus {line}`"))), "{problem}");
 
-    let list = forest.run_ok("webhooks list grove");
-    assert_matches_schema("webhooks-list", &list);
+    let list = forest.run_ok(list);
+    assert_matches_schema("queue", &list);
+    let stored = &list["events"][0];
     assert_eq!(
-        list["stored"],
-        json!([{"source": "shop", "state": {"kind": "refused", "status": 401}, "count": 1}])
+        json!([list["count"], stored["source"], stored["error"]]),
+        json!([1, "shop", "refused with status 401"])
     );
-    assert_eq!(forest.run(deliver).assert_exit_code(1).json()["refused"], 1);
-    assert_eq!(forest.run_ok(discard)["discarded"], 1);
+    assert_eq!(forest.run(replay).assert_exit_code(1).json()["refused"], 1);
+    assert_eq!(forest.run_ok("queue discard grove --source shop")["count"], 1);
 
     wait_for_value("doctor no longer reports it", find_problem, Option::is_none);
 }
@@ -184,6 +182,17 @@ impl DeployedShop {
         webhook: Webhook,
     ) -> anyhow::Result<()> {
         forest.network().in_namespace(OPERATOR_HOST, || self.transport.post(node.ip, webhook))
+    }
+
+    /// Returns a function that posts to `node` from any thread, and panics unless the webhook is accepted.
+    pub(super) fn poster<'a>(
+        &'a self,
+        forest: &'a JourneyForest,
+        node: &JourneyNode,
+    ) -> impl Fn(Webhook) + Sync + use<'a> {
+        let network = forest.network();
+        let address = node.ip;
+        move |webhook| network.in_namespace(OPERATOR_HOST, || self.transport.post(address, webhook)).unwrap()
     }
 
     /// Sends `text` in each of `chats`, to the nodes in turn.

@@ -106,7 +106,7 @@ fn failed_write_to_humus_is_repeated_and_one_to_soil_is_reported(forest: &Nimsfo
         let payment = pay();
         if stream == "HUMUS" {
             wait_until("the write has failed", || {
-                node.log().contains("feeding its events again").then_some(())
+                node.log().contains("pausing a tree, because NimsForest cannot write to HUMUS").then_some(())
             });
         } else {
             wait_for_warning(node, "nimsforest_write_lost", "Error processing compost");

@@ -9,9 +9,11 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use forest_agent::testing::nimsforest::expire_at;
 use forest_jetstream::client::NatsClient;
 use forest_tests::client::publish_with_retry;
+use forest_tests::disk::SizeLimitedTmpfs;
 use forest_tests::nimsforest::shop::{self, Webhook};
 use forest_tests::nimsforest::{
     self, NimsforestFixture, NimsforestLoadPublisher, PAYMENT_SUBJECT, WebhookTransport, payment_message,
+    publish_burst,
 };
 use forest_tests::wait::{WAIT_TIMEOUT, wait_for_value, wait_until};
 use jiff::Timestamp;
@@ -105,9 +107,9 @@ fn only_the_event_at_which_nimsforest_exits_is_parked(forest: &NimsforestFixture
     wait_for_warning(&forest.nodes[0], "nimsforest_events_parked", "1 parked event");
     forest.wait_for_tasks(1, &[1, 2, 4, 5]);
 
-    let parked = run_ok(forest, 1, &["parked", "show", "--json"]);
+    let parked = run_ok(forest, 1, &["queue", "show", "--json"]);
     let event = &parked["events"][0];
-    assert!(event["cause"] == "exits" && event["payload"].as_str().unwrap().contains("cus_3"), "{parked:#}");
+    assert!(event["cause"] == "exits" && event["body"].as_str().unwrap().contains("cus_3"), "{parked:#}");
     let exits = forest.nodes[0].health()["nimsforest_events"]["exits"].take();
     assert!(exits[2]["cause"] == "exit code 1" && exits[2]["repeated"] == 1, "{exits:#}");
 }
@@ -127,6 +129,7 @@ fn full_queue_refuses_and_its_warning_hides_no_other(forest: &NimsforestFixture)
     });
 
     wait_for_warning(&forest.nodes[0], "nimsforest_queue_full", "2 events");
+    wait_for_warning(&forest.nodes[0], "nimsforest_events_unwatched", "river.unwatched");
     wait_for_warning(&forest.nodes[0], "nimsforest_events_parked", "1 parked event");
     client.request("STREAM.UPDATE.RIVER", &config);
 }
@@ -155,10 +158,36 @@ fn parked_event_finishes_once_the_script_is_corrected(forest: &NimsforestFixture
     fs::write(forest.path("orders.lua"), "function process(input) return input end").unwrap();
     run_ok(forest, 1, &["restart"]);
 
-    assert_eq!(run_ok(forest, 1, &["parked", "replay", "--json"])["count"], 1);
+    assert_eq!(run_ok(forest, 1, &["queue", "replay", "--json"])["count"], 1);
 
     forest.wait_for_tasks(1, &[3]);
+    assert_eq!(
+        run_ok(forest, 1, &["queue", "discard", "--state", "waiting", "--source", "river.late", "--json"])["count"],
+        1
+    );
     forest.wait_until_healthy(2);
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn full_disk_loses_no_event() {
+    let mut forest = NimsforestFixture::new(1);
+    let mut node = forest.next_node().prepare();
+    let disk = SizeLimitedTmpfs::for_node_dirs(&node, &["state", "data"]);
+    disk.resize(2048);
+    node.start();
+    forest.nodes.push(node);
+    forest.wait_until_healthy(2);
+    let payments = publish_burst(&forest.client(1), 3000);
+
+    disk.resize_leaving(8);
+    disk.fill();
+    let has_noticed = |health: &Value| health["status"] != "pass";
+    wait_for_value("the node reports the full disk", || forest.nodes[0].health(), has_noticed);
+    disk.resize(2048);
+
+    println!("{} payments were repeated", forest.wait_for_tasks(1, &payments));
+    drop(forest);
 }
 
 #[test]

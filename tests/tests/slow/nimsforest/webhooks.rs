@@ -20,6 +20,7 @@ use super::health::wait_for_warning;
 const MORE_SOURCES: &str = "sources:
   audit: { type: http_webhook, path: /audit, publishes: river.audit, headers: [X-Title] }
   branch: { type: http_webhook, path: /branch, publishes: river.shop, secret: mistyped }
+  broken: { type: http_webhook, path: /broken, publishes: river..invalid }
 ";
 /// The subject of a stored request for `audit` that takes its whole quota.
 const FULL_QUOTA_SUBJECT: &str = "_FOREST_AGENT.webhook.stored.6175646974.waiting.-.16384";
@@ -37,6 +38,7 @@ fn webhooks_are_relayed_unchanged_and_stored_while_the_active_node_has_no_power(
     leader_of_the_stream_leaves_the_active_node(&forest, active);
     request_that_the_active_node_cannot_read_is_set_aside(&forest, active);
     only_webhooks_in_flight_fail_when_the_power_does(&mut forest, active, &survivors);
+    webhook_that_keeps_getting_a_server_error_is_parked(&forest, &survivors);
     refused_webhook_is_delivered_after_its_secret_is_corrected(&forest, &survivors);
     bodies_that_never_fit_get_a_client_error_and_are_reported(&forest, survivors[0]);
     stream_keeps_its_requests_when_the_forest_shrinks(&mut forest, active, survivors[0]);
@@ -73,16 +75,22 @@ fn post(forest: &NimsforestFixture, n: usize, webhook: Webhook) -> u16 {
     forest.network.in_namespace(n, || WebhookTransport::Http.post_for_status(address, webhook)).unwrap()
 }
 
-/// Runs `forest-agent webhooks COMMAND` on host `n`, and returns whether it has succeeded and its output.
+/// Runs `forest-agent queue COMMAND` on host `n`, and returns whether it has succeeded and its output.
 fn run_command(forest: &NimsforestFixture, n: usize, command: &[&str]) -> (bool, Value) {
-    let output = forest.nodes[n - 1].run(&[&["webhooks"], command, &["--json"]].concat());
+    let output = forest.nodes[n - 1].run(&[&["queue"], command, &["--json"]].concat());
     (output.status.success(), serde_json::from_slice(&output.stdout).unwrap_or_default())
 }
 
+/// Waits until the parked webhooks have the `expected` sources and causes.
 #[track_caller]
 fn wait_until_stored(forest: &NimsforestFixture, n: usize, expected: &Value) {
-    let list = || run_command(forest, n, &["list"]).1;
-    wait_for_value("the expected webhooks are stored", list, |list| list["stored"] == *expected);
+    let list = || {
+        let (_, output) = run_command(forest, n, &["list", "--state", "parked"]);
+        Some(Value::from_iter(
+            output["events"].as_array()?.iter().map(|event| json!([event["source"], event["cause"]])),
+        ))
+    };
+    wait_for_value("the expected webhooks are stored", list, |list| list.as_ref() == Some(expected));
 }
 
 /// Returns the host among `survivors` on which NimsForest has started, even if it has a warning.
@@ -133,7 +141,7 @@ fn leader_of_the_stream_leaves_the_active_node(forest: &NimsforestFixture, activ
 fn request_that_the_active_node_cannot_read_is_set_aside(forest: &NimsforestFixture, n: usize) {
     forest.client(n).run(async |js| publish_with_retry(&js, FULL_QUOTA_SUBJECT, "sealed to others").await);
 
-    wait_until_stored(forest, n, &json!([{"source": "audit", "state": {"kind": "unreadable"}, "count": 1}]));
+    wait_until_stored(forest, n, &json!([["audit", "unreadable"]]));
 }
 
 fn only_webhooks_in_flight_fail_when_the_power_does(
@@ -156,12 +164,13 @@ fn only_webhooks_in_flight_fail_when_the_power_does(
         Webhook::payment(2).with_path("/undeclared"),
         Webhook::payment(3).with_header("stripe-signature", "t=1,v1=00"),
         Webhook::new("/audit", "{}"),
+        Webhook::new("/broken", "{}"),
     ];
     let statuses = thread::scope(|scope| {
         let posts = others.map(|webhook| scope.spawn(|| post(forest, survivors[0], webhook)));
         posts.map(|post| post.join().unwrap())
     });
-    assert_eq!(statuses, [202, 503, 503, 503]);
+    assert_eq!(statuses, [202, 503, 503, 503, 202]);
 
     let successor = wait_for_successor(forest, survivors);
     sender.wait_for_more();
@@ -178,6 +187,22 @@ fn only_webhooks_in_flight_fail_when_the_power_does(
     assert!(!later.stored().is_empty());
     assert!(forest.wait_for_tasks(successor, &all.accepted()) <= MAX_REPEATED_EVENTS);
     assert_eq!(forest.wait_for_tasks(successor, &later.accepted()), 0, "some webhooks have run twice");
+}
+
+fn webhook_that_keeps_getting_a_server_error_is_parked(forest: &NimsforestFixture, survivors: &[usize]) {
+    let active = wait_for_successor(forest, survivors);
+
+    wait_for_warning(
+        &forest.nodes[active - 1],
+        "nimsforest_webhooks_refused",
+        "1 for broken (refused with status 500)",
+    );
+
+    assert_eq!(
+        run_command(forest, active, &["list", "--source", "broken"]).1["events"][0]["cause"],
+        "server_errors"
+    );
+    assert_eq!(run_command(forest, active, &["discard", "--source", "broken"]).1["count"], 1);
 }
 
 fn refused_webhook_is_delivered_after_its_secret_is_corrected(
@@ -202,16 +227,24 @@ fn refused_webhook_is_delivered_after_its_secret_is_corrected(
     assert!(decode("hdrs").contains("Nats-TTL: 24h"));
     assert!(decode("data").starts_with("age-encryption.org/") && !decode("data").contains("/branch"));
 
-    let deliver = || run_command(forest, n, &["deliver"]);
-    assert_eq!(deliver(), (false, json!({"delivered": 0, "refused": 1, "unreadable": 1})));
-    assert_eq!(run_command(forest, n, &["discard", "--source", "audit"]), (true, json!({"discarded": 1})));
+    let deliver = || {
+        let (is_success, output) = run_command(forest, n, &["replay"]);
+        (
+            is_success,
+            json!([output["count"], output["refused"], output["unreadable"].as_array().map(Vec::len)]),
+        )
+    };
+    assert_eq!(deliver(), (false, json!([0, 1, 1])));
+    assert_eq!(run_command(forest, n, &["discard", "--source", "audit"]).1["count"], 1);
+    let shown = run_command(forest, n, &["show"]).1.to_string();
+    assert!(shown.contains(&BRANCH_PAYMENT.to_string()) && !shown.contains("/branch"), "{shown}");
 
     edit_config(forest, "mistyped", "\"${SHOP_SECRET}\"");
     kill_and_wait_for_restart(forest, active);
     let post_payment = || post(forest, n, Webhook::payment(4).with_path("/branch"));
     wait_for_value("the source has the right secret", post_payment, |status| *status == 200);
 
-    assert_eq!(deliver(), (true, json!({"delivered": 1, "refused": 0, "unreadable": 0})));
+    assert_eq!(deliver(), (true, json!([1, 0, 0])));
     assert_eq!(forest.wait_for_tasks(n, &[BRANCH_PAYMENT]), 0);
     wait_until_stored(forest, n, &json!([]));
     wait_for_active_host(forest, &[active]);
@@ -250,7 +283,6 @@ fn stream_keeps_its_requests_when_the_forest_shrinks(forest: &mut NimsforestFixt
     forest.nodes[dead - 1].start();
     wait_until_replicated(forest, n);
     request_that_the_active_node_cannot_read_is_set_aside(forest, n);
-    let (_, before) = run_command(forest, n, &["list"]);
 
     forest.nodes[dead - 1].retry_until_success(&["leave"]);
 
@@ -261,5 +293,5 @@ fn stream_keeps_its_requests_when_the_forest_shrinks(forest: &mut NimsforestFixt
         info?["config"]["num_replicas"].as_u64()
     };
     wait_for_value("the stream has one replica", count_replicas, |count| *count == Some(1));
-    wait_until_stored(forest, n, &before["stored"]);
+    wait_until_stored(forest, n, &json!([["audit", "unreadable"]]));
 }

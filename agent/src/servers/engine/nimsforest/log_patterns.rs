@@ -30,15 +30,11 @@ const SKIPPED_COMPONENT_PREFIX: &str = "[Forest] Warning: ";
 const UNDECODABLE_PREFIX: &str = "[Humus] Failed to unmarshal";
 /// Start of the message with which the decomposer gives up on a task.
 const FAILED_TASK_PREFIX: &str = "[Decomposer] Error processing compost";
-/// The errors of the Go NATS client for a write that a stream has not acknowledged.
-const UNACKNOWLEDGED_WRITE_ERRORS: [&str; 2] = ["nats: timeout", "nats: no response from stream"];
-/// The remedy for a request that Anthropic's API answers with status 404.
-const UNKNOWN_MODEL_REMEDY: &str = "Anthropic has retired the model, or its name is wrong; export ANTHROPIC_MODEL with a current \
-     one that does not think by default, because NimsForest reads only the first block of an answer, and run \
-     `morpheus env FOREST ANTHROPIC_MODEL` and `morpheus node restart FOREST`";
+/// The errors for a task that `KV_SOIL` has already, as it does after a redelivery.
+const EXISTING_KEY_ERRORS: [&str; 2] = ["key exists", "(use non-zero revision for updates)"];
 
 /// Returns `line` without the timestamp of Go's `log` package, or `None` if it has none.
-fn strip_timestamp(line: &str) -> Option<&str> {
+pub fn strip_timestamp(line: &str) -> Option<&str> {
     const SHAPE: &str = "0000/00/00 00:00:00 ";
     let (stamp, message) = line.split_at_checked(SHAPE.len())?;
     let fits = |(byte, shape): (u8, u8)| byte == shape || (shape == b'0' && byte.is_ascii_digit());
@@ -50,34 +46,10 @@ pub fn message_of(line: &str) -> &str {
     strip_timestamp(line).unwrap_or(line).trim_start()
 }
 
-/// Returns whether `message` reports that a Lua script failed on an event, which NimsForest then drops.
-fn is_script_error(message: &str) -> bool {
-    message.starts_with("[Tree")
-        && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error in process()"))
-}
-
-/// Returns whether `message` reports that a nim of forest.yaml got no answer for an event, usually from the AI service.
-fn is_nim_error(message: &str) -> bool {
-    message.starts_with("[Nim:")
-        && message.split_once("] ").is_some_and(|(_, text)| text.starts_with("Error processing: "))
-}
-
-/// Returns whether `message` reports that Anthropic does not have the model that a nim has asked for.
-fn is_unknown_model(message: &str) -> bool {
-    is_nim_error(message) && message.contains("claude API request failed with status 404")
-}
-
-/// Returns whether `message` reports that a songbird could not read a reply, or that Telegram did not accept it.
-fn is_unsent_reply(message: &str) -> bool {
-    let Some((songbird, text)) = message.split_once(": ") else { return false };
-    songbird.starts_with("[TelegramSongbird] ")
-        && (text.starts_with("Failed to ") || text.starts_with("Ignoring "))
-}
-
-/// Returns whether `message` reports a write to `KV_SOIL` that got no response. NimsForest never repeats it.
+/// Returns whether `message` reports a task that was not written to `KV_SOIL`. NimsForest never repeats that.
 fn is_lost_write(message: &str) -> bool {
     message.starts_with(FAILED_TASK_PREFIX)
-        && UNACKNOWLEDGED_WRITE_ERRORS.iter().any(|error| message.ends_with(error))
+        && !EXISTING_KEY_ERRORS.iter().any(|error| message.ends_with(error))
 }
 
 /// Returns whether `message` reports that none of the components in forest.yaml runs.
@@ -194,32 +166,17 @@ const STARTUP_PROBLEMS: [LoggedProblem; 5] = [
     },
 ];
 
-/// The problems with single events, in order of severity. Their reasons must be advisory.
-const EVENT_PROBLEMS: [LoggedProblem; 5] = [
+/// The problems of the decomposer, whose work the feeder does not follow, in order of severity. Their reasons must be advisory.
+const EVENT_PROBLEMS: [LoggedProblem; 2] = [
     LoggedProblem {
         matches: |message| message.starts_with(UNDECODABLE_PREFIX),
         reason: Reason::NimsforestUndecodableMessage,
         summary: "NimsForest has logged that it cannot decode a message, which it then receives without end",
     },
     LoggedProblem {
-        matches: is_script_error,
-        reason: Reason::NimsforestScriptError,
-        summary: "NimsForest has logged that a script failed, and it drops such an event",
-    },
-    LoggedProblem {
-        matches: is_nim_error,
-        reason: Reason::NimsforestEventFailed,
-        summary: "NimsForest has logged that a nim failed, and it drops such an event",
-    },
-    LoggedProblem {
-        matches: is_unsent_reply,
-        reason: Reason::NimsforestEventFailed,
-        summary: "NimsForest has logged that it could not send a reply, which it does not repeat",
-    },
-    LoggedProblem {
         matches: is_lost_write,
         reason: Reason::NimsforestWriteLost,
-        summary: "NimsForest has logged that a write got no response, so its result may be lost",
+        summary: "NimsForest has logged that it could not write a task from HUMUS to KV_SOIL",
     },
 ];
 
@@ -237,11 +194,7 @@ fn find_problems(problems: &[LoggedProblem], lines: &[RetainedLogLine]) -> Vec<F
     let found = problems.iter().filter_map(|LoggedProblem { matches, reason, summary }| {
         let line = lines.iter().find(|line| matches(message_of(&line.raw)))?;
         let message = format!("{summary}; {}", quote_message(line));
-        let fault = Fault::new(*reason, message).with_public_message(*summary);
-        if is_unknown_model(message_of(&line.raw)) {
-            return Some(fault.with_remedy(UNKNOWN_MODEL_REMEDY));
-        }
-        Some(fault)
+        Some(Fault::new(*reason, message).with_public_message(*summary))
     });
     found.collect()
 }
@@ -291,17 +244,6 @@ mod tests {
                 Reason::NimsforestRuntime,
             ),
             ("[Forest] Warning: failed to create source hook: path is required", Reason::NimsforestRuntime),
-            ("[Tree:shop] Error in process(): process function not defined", Reason::NimsforestScriptError),
-            ("[Nim:chat] Error processing: error calling brain: status 401", Reason::NimsforestEventFailed),
-            ("[TelegramSongbird] bot: Failed to send message: status 401", Reason::NimsforestEventFailed),
-            (
-                "[TelegramSongbird] bot: Ignoring non-telegram chirp (platform: )",
-                Reason::NimsforestEventFailed,
-            ),
-            (
-                "[TelegramSongbird] bot: Failed to parse chirp: json: wrong type",
-                Reason::NimsforestEventFailed,
-            ),
             ("[WebhookServer] Server error: listen tcp 127.0.0.1:8081: in use", Reason::NimsforestPortTaken),
             ("[API] Server error: listen tcp 127.0.0.1:8080: in use", Reason::NimsforestPortTaken),
             ("[Humus] Failed to unmarshal compost: EOF", Reason::NimsforestUndecodableMessage),
@@ -311,20 +253,6 @@ mod tests {
             let fault = warning_in(&[MISSING_KEY_LINE, &line]).unwrap();
             assert_eq!(fault.reason, reason, "{fault}");
             assert!(fault.message.contains(message), "{fault}");
-        }
-    }
-
-    #[test]
-    fn remedy_names_the_model_only_if_anthropic_does_not_know_it() {
-        for (status, names_model) in [(404, true), (401, false)] {
-            let line = format!(
-                "[Nim:chat] Error processing: error calling brain: claude API request failed with status {status}: {{}}"
-            );
-
-            let fault = warning_in(&[&line]).unwrap();
-
-            assert_eq!(fault.reason, Reason::NimsforestEventFailed);
-            assert_eq!(fault.remedy().contains("ANTHROPIC_MODEL"), names_model, "{fault:?}");
         }
     }
 
@@ -344,11 +272,12 @@ mod tests {
     }
 
     #[test]
-    fn only_a_write_without_a_response_is_reported_as_lost() {
+    fn write_is_reported_as_lost_unless_its_key_exists() {
         let decomposer = "[Decomposer] Error processing compost slot 7: failed to create entity task-a";
         for (context, error, is_lost) in [
             (decomposer, "nats: timeout", true),
             (decomposer, "nats: no response from stream", true),
+            (decomposer, "nats: invalid key", true),
             // A redelivered message finds its result already stored.
             (decomposer, "nats: wrong last sequence: 7: key exists", false),
             ("[GeneralNim] Processing data from: [Nim] Error handling x", "nats: timeout", false),

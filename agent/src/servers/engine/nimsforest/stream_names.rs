@@ -1,6 +1,6 @@
 //! Names and subjects of the JetStream streams that a NimsForest forest depends on.
 
-pub use forest_core::streams::{DECOMPOSER, HELD, HUMUS, RIVER, SOIL};
+pub use forest_core::streams::{DECOMPOSER, HELD, HISTORY_STREAM, HUMUS, RIVER, SOIL};
 
 /// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
@@ -8,11 +8,12 @@ pub const LEASE_STREAM: &str = "FOREST_AGENTS";
 /// it exists only once the forest has had three nodes.
 pub const WEBHOOK_STREAM: &str = "FOREST_WEBHOOKS";
 /// The streams whose replicas only the holder of NimsForest's leader lease may move.
-pub const HOLDER_MANAGED_STREAMS: [&str; 6] = [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD, WEBHOOK_STREAM];
+pub const HOLDER_MANAGED_STREAMS: [&str; 7] =
+    [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD, WEBHOOK_STREAM, HISTORY_STREAM];
 
 /// The subjects of the leader lease, the relayed webhooks and the agent's part of [`HELD`], followed by the JetStream API
-/// requests that name [`LEASE_STREAM`] or [`WEBHOOK_STREAM`].
-pub const INTERNAL_SUBJECTS: [&str; 12] = [
+/// requests that name [`LEASE_STREAM`], [`WEBHOOK_STREAM`] or [`HISTORY_STREAM`].
+pub const INTERNAL_SUBJECTS: [&str; 16] = [
     "FOREST_AGENTS.>",
     "_FOREST_AGENT.>",
     "_HELD.>",
@@ -25,4 +26,8 @@ pub const INTERNAL_SUBJECTS: [&str; 12] = [
     "$JS.API.*.*.FOREST_WEBHOOKS.>",
     "$JS.API.*.*.*.FOREST_WEBHOOKS",
     "$JS.API.*.*.*.FOREST_WEBHOOKS.>",
+    "$JS.API.*.*.FOREST_EVENTS",
+    "$JS.API.*.*.FOREST_EVENTS.>",
+    "$JS.API.*.*.*.FOREST_EVENTS",
+    "$JS.API.*.*.*.FOREST_EVENTS.>",
 ];

@@ -95,6 +95,8 @@ fn single_copies(inventory: &StreamInventory, inputs: &StreamHealthInputs<'_>) -
         if stream.replication.desired_replicas == Some(1)
             && has_own_messages
             && !is_scaled_by_agents
+            // No backup has it, and no work depends on it.
+            && stream.name != crate::streams::HISTORY_STREAM
             && !deliberate.contains(&stream.name)
         {
             let mut sighting =

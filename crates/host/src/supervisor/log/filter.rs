@@ -6,6 +6,8 @@ use forest_basics::redact::Redactor;
 use serde::{Deserialize, Serialize};
 use tracing::Level;
 
+use super::LogRotationGate;
+
 /// Maximum number of significant log lines retained per run of a child process.
 const MAX_RETAINED_LINES: usize = 32;
 /// Number of retained lines after which warnings are dropped, which leaves room for the significant lines.
@@ -37,6 +39,8 @@ pub struct ChildLogFilter {
     pub level: fn(&str) -> Level,
     /// Returns the kind of a routine line, or `None` for any other. Only a sample of each kind is forwarded.
     pub routine_kind: fn(&str) -> Option<&'static str>,
+    /// Postpones the rotation of the log.
+    pub rotation: LogRotationGate,
 }
 
 impl Default for ChildLogFilter {
@@ -46,6 +50,7 @@ impl Default for ChildLogFilter {
             classify: |_| ChildLogLineRetentionClass::Ordinary,
             level: |_| Level::INFO,
             routine_kind: |_| None,
+            rotation: LogRotationGate::default(),
         }
     }
 }

@@ -8,6 +8,7 @@ mod file;
 mod filter;
 mod lines;
 mod rate_limit;
+mod rotation_gate;
 mod tailer;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use tracing::Level;
 
 pub(super) use self::file::open_or_create;
 pub use self::filter::{ChildLogFilter, ChildLogLineRetentionClass, RetainedLogLine, RetainedRunLog};
+pub use self::rotation_gate::{LogRotationGate, LogRotationHold};
 pub(super) use self::thread::LogThread;
 
 use self::thread::{LogSyncOrCloseRequest, LogTailerThreadCommand};

@@ -174,10 +174,13 @@ impl LogTailer {
         self.skip_if_behind(len);
         self.read_new_output()?;
         if self.file.len()? > self.limits.max_file_bytes {
-            self.rotate()?;
-        } else if self.file.reopen_if_replaced()? {
-            self.splitter.finish(|line| self.outputs.forward(line));
-            self.last_len = 0;
+            self.rotate_unless_held()?;
+        } else {
+            self.outputs.filter.rotation.open();
+            if self.file.reopen_if_replaced()? {
+                self.splitter.finish(|line| self.outputs.forward(line));
+                self.last_len = 0;
+            }
         }
         let new_bytes = std::mem::take(&mut self.new_bytes);
         self.publish(new_bytes)?;
@@ -188,7 +191,7 @@ impl LogTailer {
     pub(super) fn is_settled(&self) -> bool {
         self.outputs.recurring_lines.is_empty()
             && !self.state.borrow().is_flooding
-            && self.file.len().is_ok_and(|len| len == self.file.offset)
+            && self.file.len().is_ok_and(|len| len == self.file.offset && len <= self.limits.max_file_bytes)
     }
 
     /// Reads the remaining output of a child process that has exited, including an unterminated last line, and
@@ -258,6 +261,15 @@ impl LogTailer {
             self.splitter.feed(&buffer[..read], |line| self.outputs.forward(line));
         }
         Ok(())
+    }
+
+    fn rotate_unless_held(&mut self) -> io::Result<()> {
+        if !self.outputs.filter.rotation.close() && self.file.len()? < 2 * self.limits.max_file_bytes {
+            return Ok(());
+        }
+        let result = self.rotate();
+        self.outputs.filter.rotation.open();
+        result
     }
 
     /// Rotates a full log file. While the child process writes faster than the file can be read and copied, the file

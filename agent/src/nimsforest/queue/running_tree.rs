@@ -1,0 +1,375 @@
+//! Hands batches to a tree of the running NimsForest, and follows their work in its log and its goroutines.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use async_nats::{Request, Subscriber};
+use forest_basics::wait::Poller;
+use forest_host::supervisor::LogRotationHold;
+use futures::future::try_join_all;
+use futures::{FutureExt as _, StreamExt as _};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+use super::feeder::{Completion, FedProcess};
+use super::store::{EventStore, StoredEvent};
+use super::tree::{Attempt, Leaf, RESCAN_INTERVAL, Tree};
+use super::{NOTICE_PREFIX, QUEUED_PREFIX, history, parked};
+use crate::host::state_file::StateFileKind;
+use crate::nimsforest::internals::completion::{CompletionTracker, WorkStatus};
+use crate::nimsforest::internals::trail::{Trail, Verdict};
+use crate::nimsforest::internals::wiring::Reach;
+use crate::nimsforest::internals::{self, ConnectionLost, Sampler};
+use crate::node::nimsforest::event_life::{Ending, EventFailure};
+use crate::node::nimsforest::outage::{NeededService, Outage, OutageKind};
+use crate::node::nimsforest::queue::BatchProgress;
+use crate::servers::engine::log_cursor::LogCursor;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Limits of the time between two reads of the log.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between samples while the log lacks outcomes. Each one stops NimsForest for some milliseconds.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Time for which a batch postpones the rotation of the log. A longer one logs too seldom to lose a line in it.
+const ROTATION_DELAY: Duration = Duration::from_secs(2);
+/// The free space without which the log counts as full.
+const MIN_LOG_ROOM_BYTES: u64 = 1 << 20;
+
+pub(super) struct RunningTree<'a> {
+    pub(super) process: &'a FedProcess<'a>,
+    pub(super) reach: Reach,
+    /// The subjects that the tree watches.
+    pub(super) filter: String,
+    /// The subject on which it takes events.
+    pub(super) inbox: String,
+    /// The subscription to the notices of its new events, from the first read on.
+    pub(super) notices: Mutex<Option<Subscriber>>,
+}
+
+impl Tree for RunningTree<'_> {
+    fn max_batch_size(&self) -> usize {
+        self.reach.max_batch_size()
+    }
+
+    async fn read(&self, first_seq: u64, limit: usize) -> anyhow::Result<Vec<StoredEvent>> {
+        let mut notices = self.notices.lock().await;
+        match &mut *notices {
+            // The read covers every event that has been announced so far.
+            Some(notices) => while notices.next().now_or_never().flatten().is_some() {},
+            None => {
+                *notices = Some(
+                    self.process.nats.client().subscribe(format!("{NOTICE_PREFIX}{}", self.filter)).await?,
+                );
+            }
+        }
+        Ok(self.store().read(&format!("{QUEUED_PREFIX}{}", self.filter), first_seq, limit).await?)
+    }
+
+    async fn wait_for_event(&self) {
+        let mut notices = self.notices.lock().await;
+        if let Some(subscriber) = &mut *notices
+            && let Ok(None) = timeout(RESCAN_INTERVAL, subscriber.next()).await
+        {
+            *notices = None;
+        }
+    }
+
+    async fn attempt(&self, batch: &[StoredEvent], leaves: &[Leaf]) -> anyhow::Result<Attempt> {
+        if !self.has_log_room() {
+            return Ok(Attempt { verdicts: vec![Some(full_log()); batch.len()], ..Attempt::default() });
+        }
+
+        let mut completion = self.process.completion.subscribe();
+        let completion = completion.wait_for(|it| !matches!(it, Completion::Unknown)).await?.clone();
+        let sampler = match completion {
+            Completion::Observed(sampler) => Some(sampler),
+            Completion::Unknown | Completion::Logged => None,
+        };
+        let reach = match &sampler {
+            Some(sampler) => {
+                sampler.confirm(&self.reach).await.inspect_err(|err| self.check_connection(err))?
+            }
+            None => &self.reach,
+        };
+
+        let queue = &self.process.queue;
+        let suspicions = queue.life(batch[0].id()).suspicions();
+        let _turn = self.process.turns.take(reach, suspicions).await;
+        queue.open_batch(&self.filter, batch.iter().map(StoredEvent::id).collect()).await;
+        if suspicions.count > 0 {
+            // The attempt must count even if the event takes the agent down too.
+            queue.flush().await;
+        }
+
+        if batch.len() <= reach.max_batch_size() {
+            return self.work_on(batch, leaves, reach, sampler.as_ref()).await;
+        }
+        let mut attempt = Attempt::default();
+        for event in batch.chunks(1) {
+            let single = self.work_on(event, &[], reach, sampler.as_ref()).await?;
+            attempt.verdicts.extend(single.verdicts);
+            attempt.duration += single.duration;
+        }
+        Ok(attempt)
+    }
+
+    async fn remove(&self, events: &[(&StoredEvent, Ending)]) {
+        let deleted: Vec<_> = events.iter().map(|(event, _)| *event).collect();
+        let _ = Poller::without_timeout(RETRY_INTERVAL).until(|| self.store().delete(&deleted)).await;
+        if self.process.keeps_history() {
+            for (event, ending) in events {
+                history::record(&self.process.nats, event, ending).await;
+            }
+        }
+    }
+
+    async fn park(&self, event: &StoredEvent, failure: &EventFailure) -> anyhow::Result<()> {
+        Ok(parked::park(self.store(), event, failure).await?)
+    }
+}
+
+impl RunningTree<'_> {
+    fn store(&self) -> EventStore<'_> {
+        EventStore::river(&self.process.nats)
+    }
+
+    fn has_log_room(&self) -> bool {
+        let disk = rustix::fs::statvfs(&self.process.context.settings.state_dir);
+        // If the disk cannot be examined, a missing outcome still keeps its event.
+        disk.map_or(true, |disk| {
+            disk.f_blocks == 0 || disk.f_bavail.saturating_mul(disk.f_frsize) >= MIN_LOG_ROOM_BYTES
+        })
+    }
+
+    /// Has the assumptions about NimsForest checked again if `err` says that its connection is a new one.
+    fn check_connection(&self, err: &anyhow::Error) {
+        if err.is::<ConnectionLost>() {
+            self.process.completion.send_replace(Completion::Unknown);
+        }
+    }
+
+    /// Hands an open batch over, and judges its events once their work has ended.
+    async fn work_on(
+        &self,
+        batch: &[StoredEvent],
+        leaves: &[Leaf],
+        reach: &Reach,
+        sampler: Option<&Arc<Sampler>>,
+    ) -> anyhow::Result<Attempt> {
+        let leaves = if reach.stages().is_empty() { &[] } else { leaves };
+        let mut tap = LeafTap::open(self.process, reach).await?;
+        let mut log = BatchLog::open(self.process, &self.filter).await;
+        let started_at = Instant::now();
+
+        let mut is_decoded: Vec<_> =
+            batch.iter().map(|event| internals::has_usable_payload(&event.data)).collect();
+        let mut trail = if leaves.is_empty() {
+            Trail::new(reach, batch.len())
+        } else {
+            Trail::resume(reach, leaves.iter().map(|leaf| leaf.subject.clone()).collect())
+        };
+        let follow = async {
+            loop {
+                Poller::without_timeout(MAX_POLL_INTERVAL).pause().await;
+                log.read_into(&mut trail).await;
+            }
+        };
+        tokio::select! {
+            () = follow => {}
+            result = self.hand_over(batch, leaves, &mut is_decoded) => result?,
+        }
+        trail.expect(is_decoded.iter().filter(|is_decoded| **is_decoded).count());
+        self.wait_for_end(&mut log, &mut trail, reach, sampler).await?;
+
+        let mut verdicts = trail.judge();
+        if verdicts.contains(&Verdict::Missing) && !self.has_log_room() {
+            verdicts
+                .iter_mut()
+                .filter(|verdict| **verdict == Verdict::Missing)
+                .for_each(|it| *it = full_log());
+        }
+        let is_outage = matches!(verdicts[..], [Verdict::Outage(..)]);
+        let mut verdicts = verdicts.into_iter();
+        Ok(Attempt {
+            verdicts: is_decoded
+                .into_iter()
+                .map(|is_decoded| if is_decoded { verdicts.next() } else { None })
+                .collect(),
+            results: trail.results(),
+            unhandled_leaves: if is_outage {
+                tap.take_unhandled(&trail).unwrap_or_default()
+            } else {
+                Vec::new()
+            },
+            duration: started_at.elapsed(),
+        })
+    }
+
+    /// Publishes the `leaves`, or else sends the events that count as `is_decoded` to the tree as its consumer would. It clears
+    /// that flag for those that the tree rejects.
+    async fn hand_over(
+        &self,
+        batch: &[StoredEvent],
+        leaves: &[Leaf],
+        is_decoded: &mut [bool],
+    ) -> anyhow::Result<()> {
+        let client = self.process.nats.client();
+        for Leaf { subject, payload } in leaves {
+            client.publish(subject.clone(), payload.clone()).await?;
+        }
+        if !leaves.is_empty() {
+            // The first sample must count them.
+            self.process.nats.round_trip(RESCAN_INTERVAL).await?;
+            return Ok(());
+        }
+
+        // A tree that hangs is reported as a stall. Sending its events again would only repeat them.
+        let send = async |(event, is_decoded): (&StoredEvent, &mut bool)| {
+            let reply =
+                client.send_request(self.inbox.clone(), Request::new().payload(event.data.clone())).await;
+            reply.map(|reply| *is_decoded = !internals::is_rejection(&reply.payload))
+        };
+        let usable: Vec<_> = batch.iter().zip(is_decoded).filter(|(_, is_decoded)| **is_decoded).collect();
+        let mut requests = Vec::new();
+        for event in usable {
+            requests.push(send(event));
+        }
+        try_join_all(requests).await.context("the tree has not taken an event").map(drop)
+    }
+
+    /// Waits until the components in `reach` are idle, and then reads the rest of their lines. The log alone cannot show the
+    /// end, because a sender can imitate its lines.
+    async fn wait_for_end(
+        &self,
+        log: &mut BatchLog<'_>,
+        trail: &mut Trail<'_>,
+        reach: &Reach,
+        sampler: Option<&Arc<Sampler>>,
+    ) -> anyhow::Result<()> {
+        let started_at = Instant::now();
+        let mut tracker = CompletionTracker::new(reach);
+        let mut sampled_at = started_at;
+
+        loop {
+            log.read_into(trail).await;
+            let mut delay = (started_at.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+            match sampler {
+                None if trail.is_complete() => return Ok(()),
+                Some(sampler) if trail.is_complete() || sampled_at.elapsed() >= SAMPLE_INTERVAL => {
+                    match sampler.next(sampled_at, &self.inbox).await {
+                        Ok(sample) => match tracker.record(&sample) {
+                            WorkStatus::Finished => break,
+                            WorkStatus::Advanced => log.record_progress(trail),
+                            WorkStatus::Busy => {}
+                        },
+                        Err(err) if err.is::<ConnectionLost>() => {
+                            self.check_connection(&err);
+                            return Err(err);
+                        }
+                        Err(err) => {
+                            tracing::debug!("failed to see whether NimsForest is busy; retrying: {err:#}");
+                            delay = RETRY_INTERVAL;
+                        }
+                    }
+                    sampled_at = Instant::now();
+                }
+                _ => {}
+            }
+            Poller::without_timeout(delay).pause().await;
+        }
+        log.read_into(trail).await;
+        Ok(())
+    }
+}
+
+fn full_log() -> Verdict {
+    Verdict::Outage(
+        Outage { service: NeededService::Log, kind: OutageKind::Unavailable, error: None },
+        String::new(),
+    )
+}
+
+/// The part of NimsForest's log that begins with a batch.
+struct BatchLog<'a> {
+    process: &'a FedProcess<'a>,
+    tree: &'a str,
+    cursor: LogCursor,
+    opened_at: Instant,
+    rotation_hold: Option<LogRotationHold>,
+}
+
+impl<'a> BatchLog<'a> {
+    async fn open(process: &'a FedProcess<'a>, tree: &'a str) -> Self {
+        let rotation_hold = Some(process.log_filter.rotation.hold().await);
+        let path = StateFileKind::Logs.path(&process.context.settings).join("engine.log");
+        let cursor = LogCursor::at_end(process.pid, &path).await;
+        Self { process, tree, cursor, opened_at: Instant::now(), rotation_hold }
+    }
+
+    fn record_progress(&self, trail: &Trail<'_>) {
+        let progress = if trail.is_complete() { BatchProgress::Logged } else { BatchProgress::Incomplete };
+        self.process.queue.record_progress(self.tree, progress);
+    }
+
+    /// Adds the new lines to `trail`, and records the progress that they show. No line is lost if this is cancelled.
+    async fn read_into(&mut self, trail: &mut Trail<'_>) {
+        self.rotation_hold.take_if(|_| self.opened_at.elapsed() >= ROTATION_DELAY);
+        loop {
+            let lines = self.cursor.take_lines().await;
+            let mut has_advanced = false;
+            for line in lines.lines() {
+                has_advanced |= trail.read(line, &self.process.log_filter.redactor);
+            }
+            if has_advanced {
+                self.record_progress(trail);
+            }
+            if lines.is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+/// Copies of the leaves with which the work could resume after an outage.
+struct LeafTap(Vec<Option<Subscriber>>);
+
+impl LeafTap {
+    async fn open(process: &FedProcess<'_>, reach: &Reach) -> anyhow::Result<Self> {
+        let mut subscribers = Vec::new();
+        for stage in reach.stages() {
+            let subscriber = if reach.can_resume_at(stage) {
+                Some(process.nats.client().subscribe(stage.input.clone()).await?)
+            } else {
+                None
+            };
+            subscribers.push(subscriber);
+        }
+        Ok(Self(subscribers))
+    }
+
+    /// Returns the leaves on which the stages of `trail` have failed, or `None` unless all of them are known.
+    fn take_unhandled(&mut self, trail: &Trail<'_>) -> Option<Vec<Leaf>> {
+        let mut unhandled = Vec::new();
+        for (subscriber, failures) in self.0.iter_mut().zip(trail.failures()) {
+            if !failures.contains(&true) {
+                continue;
+            }
+            let subscriber = subscriber.as_mut()?;
+            let messages: Vec<_> =
+                std::iter::from_fn(|| subscriber.next().now_or_never().flatten()).collect();
+            if messages.len() != failures.len() {
+                return None;
+            }
+
+            for (message, has_failed) in messages.into_iter().zip(failures) {
+                let leaf = Leaf { subject: message.subject.to_string(), payload: message.payload };
+                if has_failed && !unhandled.contains(&leaf) {
+                    unhandled.push(leaf);
+                }
+            }
+        }
+        Some(unhandled)
+    }
+}

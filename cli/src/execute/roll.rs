@@ -10,6 +10,7 @@
 //! change has stopped may need several nodes to be back.
 
 pub(super) mod crashes;
+mod deployment_watch;
 mod engine_files;
 mod reboot;
 mod turn;

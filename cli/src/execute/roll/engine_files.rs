@@ -9,9 +9,10 @@ use forest_core::rpc::Restart;
 use forest_core::spec::server_config::ServerConfigState;
 
 use crate::error::CliError;
+use crate::execute::roll::deployment_watch::watch_first_events;
 use crate::execute::{Executor, OperationError};
 use crate::observe::state::is_engine_running;
-use crate::plan::RollingChange;
+use crate::plan::{NodeChange, RollingChange};
 use crate::sanitize;
 use crate::ui::progress::{ProgressReporter, WaitKind};
 
@@ -91,6 +92,11 @@ pub(super) async fn load_engine_files(
 
         match wait.await {
             DeploymentState::Operational(node) => {
+                if let NodeChange::EngineFiles(deployment) = &roll.change
+                    && !roll.is_rollback
+                {
+                    watch_first_events(executor, &deployment.previous_files, &node, progress).await?;
+                }
                 progress.finish(node.as_str(), "NimsForest is operational");
                 return Ok(());
             }

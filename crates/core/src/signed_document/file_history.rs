@@ -96,9 +96,13 @@ impl FileHistory {
     #[must_use]
     pub fn outdated_files<'a>(&self, current: &EngineFiles, wanted: &'a EngineFiles) -> Vec<&'a str> {
         let is_outdated = |(path, text): &(&str, &str)| {
-            let wanted = fingerprint(path, text);
-            let is_changed = current.get(path).is_some_and(|text| fingerprint(path, text) != wanted);
-            is_changed && self.replaced_files.contains(&wanted)
+            let version = fingerprint(path, text);
+            let is_changed = match current.get(path) {
+                Some(text) => fingerprint(path, text) != version,
+                // All paths change when a deployment first refers to a file in a directory above them.
+                None => wanted.forest_yaml() == Some(*path),
+            };
+            is_changed && self.replaced_files.contains(&version)
         };
         wanted.iter().filter(is_outdated).map(|(path, _)| path).collect()
     }
@@ -116,6 +120,8 @@ fn fingerprint(path: &str, text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use forest_basics::testing::{parse_losslessly, read_sample};
+
     use super::*;
 
     fn files(script: &str) -> EngineFiles {
@@ -153,6 +159,28 @@ mod tests {
         let digests: Vec<_> = history.deployments.iter().map(|earlier| earlier.sha256.clone()).collect();
         assert_eq!(digests, ["3", "1"].map(|script| digest(&files(script))));
         assert_eq!(history.outdated_files(&files("2"), &files("3")), ["a.lua"]);
+    }
+
+    #[test]
+    fn forest_yaml_is_outdated_even_if_the_current_files_have_other_paths() {
+        let moved = serde_json::from_value(json!({"config/forest.yaml": "nims: {}", "a.lua": "1"})).unwrap();
+        let (reference, _) = EarlierDeployment::seal(&files("1"), Timestamp::UNIX_EPOCH).unwrap();
+        let mut history = FileHistory::default();
+        history.record(reference, &files("1"), &moved);
+
+        assert_eq!(history.outdated_files(&moved, &files("1")), ["forest.yaml"]);
+    }
+
+    #[test]
+    fn sample_history_is_understood() {
+        let history: FileHistory = parse_losslessly(&read_sample("0.3/share/file-history.json"));
+
+        assert_eq!(
+            history.deployments[0].path(&"grove".parse().unwrap()),
+            "secrets/grove.deployment.000000ff"
+        );
+        assert_eq!(history.deployments[0].sha256, digest(&files("1")));
+        assert_eq!(history.outdated_files(&files("2"), &files("1")), ["a.lua"]);
     }
 
     #[test]

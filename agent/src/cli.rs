@@ -288,7 +288,7 @@ impl DataSafetyArgs {
 /// The arguments of `forest-agent queue`.
 #[derive(Debug, Args)]
 pub struct QueueArgs {
-    /// What to do with the events; only `list` takes more than the parked ones by default
+    /// The action on the events; only `list` takes more than the parked ones by default
     #[arg(value_parser = PossibleValuesParser::new(["list", "show", "replay", "discard"]).try_map(|name| name.parse::<QueueAction>()))]
     action: QueueAction,
     /// Only the event with this id, as `list` shows it; may be repeated

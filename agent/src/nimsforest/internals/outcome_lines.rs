@@ -40,7 +40,7 @@ const BUILT_IN_NIM_LINES: [(&str, &str, LineMeaning<'static>); 18] = {
     ]
 };
 
-/// What a line says about the message that its component is handling.
+/// The meaning of a line for the message that its component is handling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LineMeaning<'a> {
     /// The work has succeeded, and has published a leaf on this subject.

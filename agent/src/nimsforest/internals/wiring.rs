@@ -18,7 +18,7 @@ pub(in crate::nimsforest) struct Stage {
     pub(super) kind: HandlerKind,
     /// The name under which the component logs.
     pub(super) name: String,
-    /// Its name in reports, which no other stage has.
+    /// The stage's name in reports, which no other stage has.
     pub(in crate::nimsforest) label: String,
     /// The filter of the subjects that it receives.
     pub(in crate::nimsforest) input: String,

@@ -10,7 +10,7 @@ use super::forward::HOLD_TIMEOUT;
 use super::relay::WebhookRelay;
 use crate::node::nimsforest::webhooks::WebhookHandle;
 
-/// What NimsForest has done with a replayed request.
+/// NimsForest's response to a replayed request.
 pub(in crate::nimsforest) enum ReplayOutcome {
     Accepted,
     Refused,

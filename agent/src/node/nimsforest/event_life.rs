@@ -75,7 +75,7 @@ impl Default for EventLife {
     }
 }
 
-/// What the agent has learned about an event.
+/// An observation about an event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventObservation {
     /// It is being handed to NimsForest.

@@ -1,4 +1,4 @@
-//! What the agents know about NimsForest's events beyond their messages. The active node keeps it in a stream, so it
+//! The state of NimsForest's events beyond their messages. The active node keeps it in a stream, so it
 //! survives a restart of the agent and a switchover. This module does no I/O.
 
 use std::collections::BTreeMap;

@@ -49,7 +49,7 @@ impl QueueContents {
     }
 }
 
-/// How far NimsForest's log shows the work of a batch to be.
+/// The progress of a batch's work, according to NimsForest's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BatchProgress {
     Incomplete,

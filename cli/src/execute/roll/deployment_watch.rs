@@ -30,7 +30,7 @@ const IDLE_AFTER: SignedDuration = SignedDuration::from_mins(1);
 const QUIET_TIMEOUT: Duration = Duration::from_secs(8);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the results of the new run show. Among those of several components, the last variant counts.
+/// The verdict on the results of the new run. Among those of several components, the last variant counts.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Finding {
     NoFault,

@@ -56,7 +56,7 @@ pub struct FinishedEvents {
     pub since: Timestamp,
 }
 
-/// What one tree, treehouse, nim or songbird has done with its input in a run of NimsForest. An outage does not count.
+/// The results of one tree, treehouse, nim or songbird in a run of NimsForest. An outage does not count.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ComponentResults {
     /// Number of inputs that it has handled.

@@ -148,7 +148,7 @@ pub struct QueueEvent {
     pub source: String,
     /// The subject on which it was published, or `null` for a webhook that NimsForest has not accepted.
     pub subject: Option<String>,
-    /// Its state.
+    /// The event's state.
     pub state: EventState,
     /// The reason why it was parked, or `null` in another state.
     pub cause: Option<ParkCause>,

@@ -11,7 +11,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_core::health::{ApplicationSummary, ComponentResults, NimsforestEventsReport};
 use forest_core::nats::subjects::subjects_overlap;
-use forest_core::nimsforest::built_in::BUILT_IN_NIMS;
+use forest_core::nimsforest::built_in::{BUILT_IN_NIMS, BuiltInComponent};
 use forest_core::nimsforest::forest_yaml::Component;
 use forest_core::spec::engine_files::EngineFiles;
 use jiff::{SignedDuration, Timestamp};
@@ -123,7 +123,10 @@ fn find_affected(previous: &EngineFiles, current: &EngineFiles) -> BTreeSet<Stri
         let Some(output) = &component.output else { continue };
         pending.extend(others.extract_if(.., |other| subjects_overlap(&other.input, output)));
         labels.extend(
-            BUILT_IN_NIMS.iter().filter(|nim| subjects_overlap(nim.input, output)).map(|nim| nim.label()),
+            BUILT_IN_NIMS
+                .iter()
+                .filter(|nim| subjects_overlap(nim.input, output))
+                .map(BuiltInComponent::label),
         );
     }
     labels

@@ -168,7 +168,7 @@ pub(super) fn outdated_device_is_refused_and_a_third_one_rolls_back(journey: &mu
     assert!(error["message"].as_str().unwrap().contains("source clock requires --prune"), "{error}");
     assert_eq!(running_version(forest), 22);
 
-    let state = Some(".local/state").filter(|_| forest.is_remote());
+    let state = forest.is_remote().then_some(".local/state");
     for dir in ["app", "phone"].into_iter().chain(state) {
         fs::remove_dir_all(forest.home().join(dir)).unwrap();
     }

@@ -21,6 +21,7 @@ use crate::error::CliError;
 use crate::execute::{Executor, OperationError};
 use crate::sanitize;
 use crate::ui::progress::{ProgressReporter, WaitKind};
+use crate::ui::warnings;
 
 /// Number of failed or ignored events, without a success, that decide about a component.
 const DECIDING_EVENTS: u64 = 3;
@@ -83,7 +84,7 @@ pub(super) async fn watch_first_events(
     match watch.await {
         Finding::NoFault | Finding::Undecided => Ok(()),
         Finding::Ignores(label) => {
-            executor.cx.ui.print_warning(&format!(
+            warnings::print(&format!(
                 "{} has ignored every event since the deployment, so its script may lack a `return`; once it is corrected, \
                  run `morpheus queue replay {forest} --state ignored`",
                 sanitize::line(&label)

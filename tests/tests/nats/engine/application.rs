@@ -154,7 +154,7 @@ async fn fake_nimsforest_runs_components_from_forest_yaml_or_skips_them_with_a_w
     let text = "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop.order } }\n\
                 trees: { shop: { watches: \"river.shop.>\", publishes: general.shop, script: shop.lua } }\n";
     write(&fixture.path("forest.yaml"), text);
-    write(&fixture.path("shop.lua"), "");
+    write(&fixture.path("shop.lua"), "function process(input) return input end");
     let api = fixture.address(8080);
     let webhooks = fixture.address(8081);
     let start_configured = |key: &str| {

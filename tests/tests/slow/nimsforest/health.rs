@@ -79,9 +79,13 @@ fn text_of_a_sender_only_informs_and_is_marked_as_a_quotation(forest: &Nimsfores
     let node = &forest.nodes[0];
     let pid = node.engine_pid();
 
-    for body in shop::bodies_that_write_to_the_log() {
+    // The agent samples the end of the log, where a failing store would repeat its line.
+    let mut bodies = shop::bodies_that_write_to_the_log().into_iter().cycle().zip(1..);
+    wait_until("the agent has seen the line", || {
+        let (body, number) = bodies.next()?;
         assert_eq!(post_webhook(forest, 1, &body, WEBHOOK_SECRET), "200");
-    }
+        (number >= 7 && node.check("engine:process").to_string().contains("store_error_logged")).then_some(())
+    });
 
     wait_for_warning(node, "store_error_logged", "quoted from the log: \"Filestore [canary]");
     assert_eq!(forest.get_json(1, 8223, "/readyz")["status"], "pass");

@@ -247,6 +247,9 @@ fn refused_webhook_is_delivered_after_its_secret_is_corrected(
     assert_eq!(deliver(), (true, json!([1, 0, 0])));
     assert_eq!(forest.wait_for_tasks(n, &[BRANCH_PAYMENT]), 0);
     wait_until_stored(forest, n, &json!([]));
+
+    wait_for_warning(&forest.nodes[active - 1], "nimsforest_events_unwatched", "river.audit");
+    assert_eq!(run_command(forest, n, &["discard", "--state", "waiting", "--source", "audit"]).1["count"], 1);
     wait_for_active_host(forest, &[active]);
 }
 

@@ -3,7 +3,7 @@
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use forest_basics::reason::Reason;
-use forest_core::output::{EventState, QueueAction, QueueEvent, StoredEventId};
+use forest_core::output::{EventPlace, EventState, QueueAction, QueueEvent, StoredEventId};
 use forest_core::rpc::QueueEvents;
 
 use crate::error::CliError;
@@ -108,6 +108,11 @@ impl QueueCommand {
             text.push(Table::new(&QueueEvent::TABLE_HEADERS, rows.map(Vec::from)));
         }
         text.push_paragraph(output.describe(action).into_iter().collect::<Text>());
+        if output.count == 0 && (action != QueueAction::List || source.is_some() || state.is_some()) {
+            cx.ui.print_note(&format!(
+                "`morpheus queue list {name}` shows the events of every source and state"
+            ));
+        }
         let result = CliCommandResult::new(&output, text);
         if action == QueueAction::Show {
             return Ok(result.verbatim());
@@ -135,6 +140,25 @@ fn describe_consequence(request: &QueueEvents) -> Option<&'static str> {
         (QueueAction::Replay, Some(EventState::Finished)) => {
             Some("the work of these events will be done a second time")
         }
+        (QueueAction::Replay, None) if request.ids.iter().any(|id| id.place == EventPlace::History) => {
+            Some("these events have ended, so their work may be done a second time")
+        }
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replay_by_id_is_confirmed_only_for_an_event_that_has_ended() {
+        let is_confirmed = |id: &str| {
+            let ids = vec![id.parse().unwrap()];
+            let request =
+                QueueEvents { action: QueueAction::Replay, ids, source: None, state: None, limit: 1 };
+            describe_consequence(&request).is_some()
+        };
+        assert_eq!(["17", "w2", "h5"].map(is_confirmed), [false, false, true]);
     }
 }

@@ -19,7 +19,11 @@ pub(super) fn render(summary: ApplicationSummary<'_>, now: Timestamp) -> Text {
     if let Some(counts) = summary.counts {
         let by_state = counts.by_state.map(|(state, count)| format!("{count} {state}"));
         let failures = format_count(counts.failures, "failed attempt");
-        let events = format!("{}, {failures} (in {})", by_state.join(", "), age(counts.since));
+        let events = format!(
+            "{}, {failures} (in {}); see `morpheus queue list FOREST`",
+            by_state.join(", "),
+            age(counts.since)
+        );
         lines.push(Text::field("events", events));
     }
     for refusal in summary.describe_refusals() {

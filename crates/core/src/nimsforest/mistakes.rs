@@ -119,7 +119,11 @@ fn unfed(component: &Component<'_>, nearest: Option<&str>, has_loose_end: bool) 
     let certainty =
         if nearest.is_some() || has_loose_end { Certainty::Probable } else { Certainty::Possible };
     let problem = format!("the {kind} {name} gets nothing unless a client publishes on {input}");
-    Mistake::new(certainty, &problem, nearest)
+    let mut mistake = Mistake::new(certainty, &problem, nearest);
+    if nearest.is_some() {
+        mistake.description.push_str(" If not, correct that subject where it is published");
+    }
+    mistake
 }
 
 fn overlaps_any(subject: &str, others: &[&str]) -> bool {
@@ -186,7 +190,7 @@ mod tests {
             if !nearest.is_empty() {
                 assert_eq!(mistakes.len(), 1, "{mistakes:?}");
                 assert!(
-                    mistakes[0].description.ends_with(&format!("did you mean {nearest}?")),
+                    mistakes[0].description.contains(&format!("did you mean {nearest}?")),
                     "{mistakes:?}"
                 );
             }

@@ -173,7 +173,8 @@ impl QueueEvent {
 
     /// Says why the event is not finished. A sender's backticks must not be displayed as a command.
     fn explain(&self) -> Option<String> {
-        let error = self.error.as_deref().or(self.cause.map(ParkCause::describe))?;
+        let ignored = (self.state == EventState::Ignored).then_some("a script has returned nothing for it");
+        let error = self.error.as_deref().or(self.cause.map(ParkCause::describe)).or(ignored)?;
         Some(sanitize::line(error).replace('`', "'"))
     }
 
@@ -181,7 +182,7 @@ impl QueueEvent {
         let source = sanitize::line(&self.source);
         let mut lines =
             vec![format!("event {} from {source}, {}: {}", self.id, rfc3339(self.time), self.state)];
-        lines.extend(self.explain().map(|error| format!("  error: {error}")));
+        lines.extend(self.explain().map(|error| format!("  reason: {error}")));
         lines.push(match &self.body {
             Some(body) => format!("  body: {}", sanitize::line(body)),
             None => "  body: only a node that was a member at that time can read it".to_owned(),
@@ -262,9 +263,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn list_gives_each_error_once_and_on_one_line() {
-        let event = |id: &str| QueueEvent {
+    fn event(id: &str) -> QueueEvent {
+        QueueEvent {
             id: id.parse().unwrap(),
             time: Timestamp::UNIX_EPOCH,
             source: "shop".to_owned(),
@@ -274,7 +274,17 @@ mod tests {
             error: Some("run `this`\nnow".to_owned()),
             bytes: 1,
             body: None,
-        };
+        }
+    }
+
+    #[test]
+    fn ignored_event_is_explained() {
+        let ignored = QueueEvent { state: EventState::Ignored, cause: None, error: None, ..event("h1") };
+        assert!(ignored.describe()[1].contains("a script has returned nothing"));
+    }
+
+    #[test]
+    fn list_gives_each_error_once_and_on_one_line() {
         let output = QueueOutput { count: 2, events: vec![event("1"), event("2")], ..QueueOutput::default() };
 
         let lines = output.describe(QueueAction::List);

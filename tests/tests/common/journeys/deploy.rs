@@ -12,7 +12,7 @@ use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::error::next_step;
 use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil, shop};
 use forest_tests::terminal::PtySession;
-use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::wait::{sleep_poll_intervals, wait_for_value, wait_until};
 use forest_tests::webhook::{SECRET_PATH, WebhookReceiver};
 use forest_tests::{http, nats, nimsforest};
 use futures::StreamExt as _;
@@ -481,5 +481,11 @@ pub(super) fn wait_until_in_soil(forest: &JourneyForest, payments: &[u64]) {
         let finished = payments_in_soil(&client).unwrap_or_default();
         payments.iter().filter(|number| !finished.contains(number)).count()
     };
-    wait_for_value("no payment lacks its task in KV_SOIL", count_missing, |missing| *missing == 0);
+    // The backlog is larger on a busy machine, and takes longer there.
+    let mut missing = usize::MAX;
+    while missing > 0 {
+        missing =
+            wait_for_value("more payments have their task in KV_SOIL", count_missing, |now| *now < missing);
+        sleep_poll_intervals(10);
+    }
 }

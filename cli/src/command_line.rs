@@ -173,4 +173,17 @@ mod tests {
             parse_line(line).unwrap_err();
         }
     }
+
+    #[test]
+    fn only_repairs_and_removals_run_without_the_lock_on_a_full_share() {
+        let runs = |line: &str| {
+            parse_line(&format!("morpheus {line}")).unwrap().command.lock_policy().runs_on_full_share()
+        };
+        for line in ["teardown grove", "node repair grove", "backup restore grove --from latest"] {
+            assert!(runs(line), "{line}");
+        }
+        for line in ["apply -f grove.yaml", "grow grove --nodes 1", "plant local", "user remove grove shop"] {
+            assert!(!runs(line), "{line}");
+        }
+    }
 }

@@ -262,7 +262,11 @@ impl UninstallReport {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             *path != self.config && agent_files.iter().any(|file| stem(file) == stem(&name))
         };
-        let names = EngineOwnedDir::open(dir).and_then(|dir| dir.list()).unwrap_or_default();
+        let names = match EngineOwnedDir::open(dir).and_then(|dir| dir.list()) {
+            Ok(names) => names,
+            Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return,
+            Err(err) => return self.failed.push(format!("failed to list {}: {err}", dir.display())),
+        };
         let entries = names.iter().map(|name| dir.join(name));
         let paths: Vec<_> = entries.filter(is_agent_file).collect();
         for path in &paths {

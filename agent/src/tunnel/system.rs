@@ -88,7 +88,10 @@ impl TunnelSystem {
     /// Removes the rules, the device and the routes. Returns whether there was anything to remove.
     pub async fn remove(&self) -> Result<bool, Fault> {
         // A machine without `ip` has never had a tunnel.
-        let routing = self.read_routing().await.unwrap_or_default();
+        if let Err(FirewallToolError::Missing { .. }) = self.tools.run("ip", &["-V"], String::new()).await {
+            return Ok(false);
+        }
+        let routing = self.read_routing().await?;
         if routing.is_empty() {
             return Ok(false);
         }
@@ -152,4 +155,20 @@ impl TunnelSystem {
 /// Returns the fault of a machine that cannot run the tunnel.
 pub fn unavailable(cause: impl std::fmt::Display) -> Fault {
     Fault::new(Reason::TunnelUnavailable, format!("cannot set up the tunnel: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::firewall::tools::SystemFirewallTools;
+
+    #[tokio::test]
+    async fn removal_fails_if_ip_fails_but_not_if_it_is_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let system = TunnelSystem::new(Arc::new(SystemFirewallTools::new(Some(dir.path().as_os_str()))));
+        assert_eq!(system.remove().await, Ok(false));
+
+        std::os::unix::fs::symlink("/bin/false", dir.path().join("ip")).unwrap();
+        assert_eq!(system.remove().await.unwrap_err().reason, Reason::TunnelUnavailable);
+    }
 }

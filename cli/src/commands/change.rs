@@ -47,6 +47,7 @@ use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, PlanSummary, PlannedChange};
 use crate::plan::{self, Plan, Target, limits};
 use crate::record::ForestRecord;
+use crate::share::registry_client::removed_logins;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, Text, Ui, warnings};
@@ -232,6 +233,7 @@ impl<'a> Change<'a> {
 
         let mut plan = plan::plan(&self.target, &self.observed)?;
         plan.check_size()?;
+        removed_logins::require_storage(&self.observed.document, &plan.document, self.executor.cx.env)?;
         if let Some(Ok(compared)) = &self.observed.declarations {
             require_no_refusals(&self.executor, &compared.refusals, "nothing was changed")?;
         }

@@ -91,7 +91,14 @@ impl DoctorArgs {
             check_client_urls(provider.http(), share, id, &examination.probes, examination.streams.as_ref())
                 .await;
         examination.other_problems = urls.findings;
-        examination.other_problems.extend(find_backup_problems(share, id).unwrap_or_default());
+        let mut backups = Vec::new();
+        match find_backup_problems(share, id) {
+            Ok(problems) => examination.other_problems.extend(problems),
+            Err(error) => backups.push(format!(
+                "the state of the backups is unknown: {}",
+                crate::sanitize::line(&error.message)
+            )),
+        }
         let firewall = Vec::from_iter(examination.review_firewall().await);
         let mut dns = examination.review_dns().await;
         dns.extend(examination.review_load_balancer().await);
@@ -108,6 +115,7 @@ impl DoctorArgs {
         let notes = [
             examination.notes(),
             urls.notes,
+            backups,
             firewall,
             dns,
             logins,

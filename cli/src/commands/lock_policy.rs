@@ -9,12 +9,13 @@ use super::operator::{ForestOperatorCommand, OperatorCommand};
 use super::queue::QueueCommand;
 
 use crate::share::operation_lock::LockPolicy;
-use crate::share::operation_lock::LockPolicy::{AtStart, Emergency, Never, OnDemand, TakeOver};
+use crate::share::operation_lock::LockPolicy::{AtStart, Emergency, Essential, Never, OnDemand, TakeOver};
 
 impl Command {
     /// Returns when this command takes the lock of its forest.
     pub(crate) fn lock_policy(&self) -> LockPolicy {
         let unless = |is_read_only: bool, name| if is_read_only { Never } else { AtStart(name) };
+        let essential_unless = |is_read_only: bool, name| if is_read_only { Never } else { Essential(name) };
         match self {
             // A new forest is locked once its name and its plan are settled. That also applies to `apply`.
             Self::Plant(args) if args.dry_run => Never,
@@ -29,18 +30,22 @@ impl Command {
             Self::Stream(StreamCommand::Rebalance(args)) => unless(args.dry_run, "stream rebalance"),
             // Two of them at once would publish a job twice.
             Self::Stream(StreamCommand::Replay(args)) => unless(args.dry_run, "stream replay"),
-            Self::Node(NodeCommand::Repair(args)) => unless(args.options.safety.dry_run, "node repair"),
-            Self::Shrink(args) => unless(args.safety.dry_run, "shrink"),
-            Self::Node(NodeCommand::Restart(args)) => unless(args.safety.dry_run, "node restart"),
+            Self::Node(NodeCommand::Repair(args)) => {
+                essential_unless(args.options.safety.dry_run, "node repair")
+            }
+            Self::Shrink(args) => essential_unless(args.safety.dry_run, "shrink"),
+            Self::Node(NodeCommand::Restart(args)) => essential_unless(args.safety.dry_run, "node restart"),
             Self::Node(NodeCommand::Stop(args)) => unless(args.safety.dry_run, "node stop"),
-            Self::Node(NodeCommand::Start(args)) => unless(args.safety.dry_run, "node start"),
-            Self::Node(NodeCommand::Replace(args)) => unless(args.options.safety.dry_run, "node replace"),
-            Self::Rollback(args) => unless(args.dry_run, "rollback"),
-            Self::Upgrade(args) => unless(args.safety.dry_run, "upgrade"),
+            Self::Node(NodeCommand::Start(args)) => essential_unless(args.safety.dry_run, "node start"),
+            Self::Node(NodeCommand::Replace(args)) => {
+                essential_unless(args.options.safety.dry_run, "node replace")
+            }
+            Self::Rollback(args) => essential_unless(args.dry_run, "rollback"),
+            Self::Upgrade(args) => essential_unless(args.safety.dry_run, "upgrade"),
             Self::Auth(AuthCommand::Rotate(args)) => unless(args.dry_run, "auth rotate"),
             Self::Env(args) => unless(args.only_lists() || args.dry_run, "env"),
             Self::Stream(StreamCommand::Verify(args)) => {
-                unless(!args.repair || args.dry_run, "stream verify --repair")
+                essential_unless(!args.repair || args.dry_run, "stream verify --repair")
             }
             // Two of them at once would deliver a webhook twice.
             Self::Queue(command) => unless(!matches!(command, QueueCommand::Replay(_)), "queue replay"),
@@ -57,10 +62,10 @@ impl Command {
                 },
                 _ => Never,
             },
-            Self::Backup(BackupCommand::Restore(args)) => unless(args.dry_run, "backup restore"),
+            Self::Backup(BackupCommand::Restore(args)) => essential_unless(args.dry_run, "backup restore"),
             Self::Node(NodeCommand::Promote(args)) => unless(args.safety.dry_run, "node promote"),
             Self::Teardown(args) if args.force && !args.dry_run => Emergency("teardown --force"),
-            Self::Teardown(args) => unless(args.dry_run, "teardown"),
+            Self::Teardown(args) => essential_unless(args.dry_run, "teardown"),
             Self::Backup(_)
             | Self::List
             | Self::Export(_)

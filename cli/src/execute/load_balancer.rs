@@ -92,6 +92,26 @@ async fn ask_nodes(executor: &Executor<'_>, nodes: &[NodeId], port: u16) -> Vec<
     join_all(nodes.iter().map(ask)).await.into_iter().flatten().collect()
 }
 
+/// Whether the nodes serve a port.
+#[derive(Debug, PartialEq, Eq)]
+enum PortService {
+    Served,
+    Absent,
+    Unknown,
+}
+
+impl PortService {
+    fn of(answers: &[Value]) -> Self {
+        if answers.iter().any(|answer| answer["status"] == "pass") {
+            Self::Served
+        } else if answers.iter().any(|answer| answer["status"].is_string()) {
+            Self::Absent
+        } else {
+            Self::Unknown
+        }
+    }
+}
+
 /// Makes the load balancer and the DNS records match the signed spec. It signs only if the addresses change.
 pub(super) async fn update(
     executor: &mut Executor<'_>,
@@ -166,16 +186,22 @@ pub(super) async fn await_service(
         loop {
             let healthy = balancers.healthy_nodes(&forest.record).await?;
             let is_passed_on = healthy.iter().any(|(other, node)| *other == port && nodes.contains(node));
-            if is_passed_on
-                || ask_nodes(executor, &nodes, port).await.iter().all(|answer| answer["status"] != "pass")
-            {
+            if is_passed_on {
                 break;
             }
+            let message = match PortService::of(&ask_nodes(executor, &nodes, port).await) {
+                PortService::Absent => break,
+                PortService::Served => {
+                    format!("the nodes serve port {port}, but the load balancer finds none of them healthy")
+                }
+                PortService::Unknown => format!(
+                    "the load balancer finds no node healthy for port {port}, and no agent answers whether it serves \
+                     that port"
+                ),
+            };
 
             progress.set_status(LABEL, "waiting for its health checks");
             if !poller.pause().await {
-                let message =
-                    format!("the nodes serve port {port}, but the load balancer finds none of them healthy");
                 return Err(CliError::with_remedy(Reason::LoadBalancer, message));
             }
         }
@@ -215,6 +241,26 @@ pub(super) async fn drain(
                 .ui
                 .print_warning(&format!("the load balancer still uses {node}, so some requests may fail"));
             return Ok(());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::PortService;
+
+    #[test]
+    fn port_is_unused_only_if_an_agent_says_so() {
+        let [pass, fail] = ["pass", "fail"].map(|status| json!({"status": status}));
+        for (answers, expected) in [
+            (vec![fail.clone(), pass], PortService::Served),
+            (vec![fail], PortService::Absent),
+            (vec![json!({"error": "busy"})], PortService::Unknown),
+            (vec![], PortService::Unknown),
+        ] {
+            assert_eq!(PortService::of(&answers), expected, "{answers:?}");
         }
     }
 }

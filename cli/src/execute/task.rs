@@ -24,8 +24,8 @@ use crate::execute::{ExecutionResults, Executor, ssh_keys};
 use crate::machines::NodeOutcome;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::services::ShareAccounts;
-use crate::observe::backup::backups_of_created_streams;
 use crate::observe::backup::instances::existing_backups_warning;
+use crate::observe::backup::{StreamBackups, backups_of_created_streams};
 use crate::observe::node_result::{NodeResultStatus, PerNodeCommandResult};
 use crate::plan::declarations::comparison_request;
 use crate::plan::summary::PlanSummary;
@@ -196,7 +196,7 @@ async fn apply_declarations(
     try_join_all(waits).await.map(drop)
 }
 
-/// Fails if `planned` would create one of the expected streams empty, although a backup has it.
+/// Fails if `planned` would create one of the expected streams empty, although a backup has it or may have it.
 async fn require_no_lost_stream(
     executor: &Executor<'_>,
     node: &NodeId,
@@ -208,7 +208,25 @@ async fn require_no_lost_stream(
     }
 
     let compared = forest.call(node, planned.clone(), &mut ProgressReporter::silent()).await?;
-    let mut backups = backups_of_created_streams(executor.share(), document, &compared);
+    let mut backups = match backups_of_created_streams(executor.share(), document, &compared) {
+        StreamBackups::Known(backups) => backups,
+        StreamBackups::Unknown { streams, cause } => {
+            let missing: Vec<_> =
+                streams.into_iter().filter(|stream| inputs.expected_streams.contains(stream)).collect();
+            if missing.is_empty() {
+                return Ok(());
+            }
+            let message = format!(
+                "stopped before the declared streams, because {} would be created empty, and the backups cannot be \
+                 read: {}",
+                format_name_list(&missing),
+                cause.message
+            );
+            let next =
+                "make the backups readable first; to give the messages up instead, add --accept-data-loss";
+            return Err(CliError::new(Reason::DataAtRisk, message).with_next(next));
+        }
+    };
     backups.retain(|stream, _| inputs.expected_streams.contains(stream));
     let Some(newest) = backups.values().max().cloned() else { return Ok(()) };
     backups.retain(|_, backup| *backup == newest);

@@ -317,25 +317,40 @@ impl OpenedBackup {
     }
 }
 
-/// Returns the newest backup of each stream of `document` that `plan` would create empty.
+/// What the backups have of some streams.
+#[derive(Debug, Clone)]
+pub(crate) enum StreamBackups {
+    /// The newest backup of each stream that has one.
+    Known(BTreeMap<String, BackupId>),
+    /// The backups cannot be read, so each of the `streams` may have one.
+    Unknown { streams: BTreeSet<String>, cause: CliError },
+}
+
+/// Searches the backups for the streams of `document` that `plan` would create empty.
 pub(crate) fn backups_of_created_streams(
     share: &RegistryClient,
     document: &ForestDocument,
     plan: &DeclarationPlan,
-) -> BTreeMap<String, BackupId> {
+) -> StreamBackups {
     let creations = plan.changes.iter().filter(|change| change.action == DeclarationAction::Create);
     let keys: BTreeSet<_> = creations.map(|change| &change.key).collect();
     let created = document.spec.declared_streams().filter(|declared| keys.contains(&declared.key()));
     let streams: BTreeSet<_> = created.map(|declared| declared.stream_name()).collect();
     if streams.is_empty() {
-        return BTreeMap::new();
+        return StreamBackups::Known(BTreeMap::new());
     }
-    let target = BackupLocation::target(share, &document.forest);
-    target
-        .and_then(|target| {
-            Ok(target.repository.newest_holding(streams, &share.own_copies.backup_trust(document)?))
-        })
-        .unwrap_or_default()
+    let search = || -> Result<_, CliError> {
+        let target = BackupLocation::target(share, &document.forest)?;
+        // A built-in share holds no backups.
+        if target.bucket.is_none() && share.storage.is_built_in() {
+            return Ok(BTreeMap::new());
+        }
+        Ok(target.repository.newest_holding(streams.clone(), &share.own_copies.backup_trust(document)?)?)
+    };
+    match search() {
+        Ok(found) => StreamBackups::Known(found),
+        Err(cause) => StreamBackups::Unknown { streams, cause },
+    }
 }
 
 fn reference(repository: &BackupRepository, is_explicit: bool, owner: &str, id: &BackupId) -> String {
@@ -368,18 +383,30 @@ pub(crate) fn load_trust(
     Ok(trust)
 }
 
-/// Reports damage to the recent backups of `forest`, and another forest that writes to them. Returns `None` if there are
-/// no backups, or if they cannot be read.
-pub(crate) fn find_backup_problems(share: &RegistryClient, forest: &ForestId) -> Option<Vec<Problem>> {
-    let repository = BackupLocation::target(share, forest).ok()?.repository;
-    let ids = repository.ids().ok().filter(|ids| !ids.is_empty())?;
-    let document =
-        share.documents().read_signed(forest).ok().filter(|document| document.open_key.is_none())?;
-    let trust = share.own_copies.backup_trust(&document).ok()?;
+/// Reports damage to the recent backups of `forest`, and another forest that writes to them.
+///
+/// # Errors
+/// Fails if the backups cannot be listed.
+pub(crate) fn find_backup_problems(
+    share: &RegistryClient,
+    forest: &ForestId,
+) -> Result<Vec<Problem>, CliError> {
+    // The diagnosis reports a document that cannot be read.
+    let document = share.documents().read_signed(forest).ok().filter(|document| document.open_key.is_none());
+    let Some(document) = document else { return Ok(Vec::new()) };
+    let BackupLocation { repository, bucket, .. } = BackupLocation::target(share, forest)?;
+    if bucket.is_none() && share.storage.is_built_in() {
+        return Ok(Vec::new());
+    }
+    let ids = repository.ids()?;
+    if ids.is_empty() {
+        return Ok(Vec::new());
+    }
+    let trust = share.own_copies.backup_trust(&document)?;
 
     let mut problems = Vec::from_iter(find_damage(&repository, &ids, &trust));
     problems.extend(find_second_writer(&repository, &ids, &document, &trust));
-    Some(problems)
+    Ok(problems)
 }
 
 /// Returns the next step of an error after which only the operator can decide how to restore. Each choice has a line.

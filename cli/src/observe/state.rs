@@ -7,7 +7,6 @@ use forest_basics::binary::EngineKind;
 use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::version::NatsVersion;
-use forest_core::backup_location::BackupId;
 use forest_core::cluster_record::{NodeLeaveStage, VerifiedClusterRecord};
 use forest_core::health::{HealthCheckName, HealthReport};
 use forest_core::keys::NodePublicKey;
@@ -20,6 +19,7 @@ use forest_core::streams::declared::DeclarationPlan;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
 use crate::machines::{MachineDrift, NodeMachine};
+use crate::observe::backup::StreamBackups;
 use crate::observe::majority::DocumentReading;
 use crate::observe::signed_document::SilentAgents;
 use crate::record::node_lookup::node_name_in;
@@ -39,8 +39,8 @@ pub(crate) struct ObservedForest {
     pub(crate) streams: Option<StreamInventory>,
     /// The comparison of the target's declarations with the servers. It is made only if the target applies them.
     pub(crate) declarations: Option<Result<DeclarationPlan, CliError>>,
-    /// The newest backup of each stream that this comparison would create, if it has one.
-    pub(crate) backups: BTreeMap<String, BackupId>,
+    /// The backups of the streams that this comparison would create.
+    pub(crate) backups: StreamBackups,
     /// Whether the forest's clients are in `$G`, beside which it can have no account.
     pub(crate) uses_global_account: bool,
     /// The drift that the provider would repair. It is read only for a repair, because that may take a login to each machine.
@@ -76,7 +76,7 @@ impl ObservedForest {
             nodes: BTreeMap::new(),
             streams: None,
             declarations: None,
-            backups: BTreeMap::new(),
+            backups: StreamBackups::Known(BTreeMap::new()),
             uses_global_account: false,
             drift: None,
             outgoing_voters: BTreeSet::new(),

@@ -17,6 +17,7 @@ use forest_core::streams::{
 };
 
 use crate::error::CliError;
+use crate::observe::backup::StreamBackups;
 use crate::observe::state::ObservedForest;
 use crate::plan::summary::{ChangeAction, ChangeTopic};
 use crate::plan::task::Task;
@@ -305,15 +306,21 @@ impl Planner<'_> {
     /// should have had. A repair is not refused for it, and stops only when it comes to the streams.
     fn guard_backed_up_streams(&mut self) {
         let Self { target, observed, .. } = *self;
-        let mut by_backup = BTreeMap::<_, Vec<_>>::new();
-        for (stream, backup) in &observed.backups {
-            by_backup.entry(backup.to_string()).or_default().push(stream.clone());
-        }
         let is_missing = |stream: &&String| {
             !observed.is_for_repair()
                 && observed.document.spec.declared_streams().any(|old| old.stream_name() == **stream)
         };
+        let backups = match &observed.backups {
+            StreamBackups::Known(backups) => backups,
+            StreamBackups::Unknown { streams, cause } => {
+                return self.guard_unsearched_streams(streams.iter().filter(is_missing), cause);
+            }
+        };
 
+        let mut by_backup = BTreeMap::<_, Vec<_>>::new();
+        for (stream, backup) in backups {
+            by_backup.entry(backup.to_string()).or_default().push(stream.clone());
+        }
         for (backup, streams) in by_backup {
             let to_loss = |stream: &String| PlannedDataEffect {
                 kind: DataEffectKind::Lost,
@@ -337,6 +344,24 @@ impl Planner<'_> {
                 self.plan.summary.restore_step = Some(restore.next);
             }
         }
+    }
+
+    /// Counts the `missing` streams as lost, because `cause` has kept their backups from being searched.
+    fn guard_unsearched_streams<'s>(&mut self, missing: impl Iterator<Item = &'s String>, cause: &CliError) {
+        let to_loss = |stream: &String| PlannedDataEffect {
+            kind: DataEffectKind::Lost,
+            stream: stream.clone(),
+            consumer: None,
+            detail: "it is missing, and is created empty although a backup may have it".to_owned(),
+        };
+        let losses: Vec<_> = missing.map(to_loss).collect();
+        if losses.is_empty() {
+            return;
+        }
+
+        self.warn(format!("the backups cannot be read: {}", sanitize::line(&cause.message)));
+        self.plan.summary.add_stream_effects(&DataSafetyPlan::with_effects(losses));
+        self.plan.summary.restore_step = Some("make the backups readable".to_owned());
     }
 
     /// Describes the declarations that change in the spec, unless the `compared` plan has covered them.

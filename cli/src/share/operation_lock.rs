@@ -48,6 +48,8 @@ pub(crate) enum LockPolicy {
     Never,
     /// The command gets the lock before it reads the forest.
     AtStart(&'static str),
+    /// Like `AtStart`, but the command runs without the lock if the share is full. It repairs the forest or frees space.
+    Essential(&'static str),
     /// The command asks for the lock once it has decided to make a change.
     OnDemand(&'static str),
     /// The command may be the response to an attacker who can forge or delete the lock. It gets a free lock at the start,
@@ -55,6 +57,13 @@ pub(crate) enum LockPolicy {
     Emergency(&'static str),
     /// Like `Emergency`, but the command does not touch the lock until it has done its most urgent work.
     TakeOver(&'static str),
+}
+
+impl LockPolicy {
+    /// Returns whether the command runs although a full share takes no lock file.
+    pub(crate) fn runs_on_full_share(self) -> bool {
+        matches!(self, Self::Essential(_) | Self::Emergency(_) | Self::TakeOver(_))
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -96,6 +105,7 @@ impl OperationLock {
         match self.policy {
             LockPolicy::Never => "",
             LockPolicy::AtStart(command)
+            | LockPolicy::Essential(command)
             | LockPolicy::OnDemand(command)
             | LockPolicy::Emergency(command)
             | LockPolicy::TakeOver(command) => command,
@@ -114,7 +124,7 @@ impl OperationLock {
 
     /// Returns whether the command must get the lock before it reads the forest.
     pub(crate) fn is_needed_at_start(&self) -> bool {
-        matches!(self.policy, LockPolicy::AtStart(_) | LockPolicy::Emergency(_))
+        matches!(self.policy, LockPolicy::AtStart(_) | LockPolicy::Essential(_) | LockPolicy::Emergency(_))
     }
 
     /// Returns whether the command must run even if it cannot get or keep the lock.
@@ -137,8 +147,7 @@ impl OperationLock {
             match attempt() {
                 Ok(file) => return self.keep(share, forest, file),
                 Err(error) if error.reason == Reason::Busy => poller.pause_or(error).await?,
-                // Machines cost money, so a full share must not prevent a teardown.
-                Err(error) if error.reason == Reason::RegistryFull => {
+                Err(error) if error.reason == Reason::RegistryFull && self.policy.runs_on_full_share() => {
                     tracing::warn!(%error, "continuing without the operation lock, because the share is full");
                     return Ok(());
                 }

@@ -48,7 +48,7 @@ impl BackupSearch {
             self.running = Some(spawn_blocking(move || {
                 let trust = BackupTrust::of(document.content());
                 open_target(&settings, document.content())
-                    .map(|target| target.newest_holding(missing, &trust))
+                    .and_then(|target| target.newest_holding(missing, &trust))
                     .unwrap_or_default()
             }));
         }

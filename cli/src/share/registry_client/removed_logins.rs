@@ -27,6 +27,20 @@ pub(super) fn remember(document: &ForestDocument, env: &EnvironmentVariables) ->
     atomic_file::replace_in_private_dir(&path, &Vec::from_iter(known).join("\n"))
 }
 
+/// Fails if the change from `before` to `after` takes a login away, and this machine has no place to remember that.
+pub(crate) fn require_storage(
+    before: &ForestDocument,
+    after: &ForestDocument,
+    env: &EnvironmentVariables,
+) -> Result<(), CliError> {
+    let Err(error) = env.state_dir() else { return Ok(()) };
+    let remaining = after.clients().users;
+    if before.clients().users.iter().all(|user| remaining.contains(user)) {
+        return Ok(());
+    }
+    Err(error.context("a restore could bring back the login that this command changes"))
+}
+
 /// Returns the remembered fingerprints of the forests called `forest`.
 pub(crate) fn read(forest: &ForestId, env: &EnvironmentVariables) -> Result<BTreeSet<String>, CliError> {
     let Some(path) = file_path(forest, env) else { return Ok(BTreeSet::new()) };
@@ -36,9 +50,26 @@ pub(crate) fn read(forest: &ForestId, env: &EnvironmentVariables) -> Result<BTre
 
 #[cfg(test)]
 mod tests {
+    use forest_basics::reason::Reason;
     use forest_basics::testing::sample_path;
 
     use super::*;
+    use crate::plan::tests::model::{ModelForest, spec};
+
+    #[test]
+    fn login_is_not_removed_on_a_machine_that_could_not_remember_it() {
+        let without_user = ModelForest::of(1).observe().document;
+        let mut with_user = without_user.clone();
+        with_user.set_spec(spec("users: { intern: { password: '${INTERN}' } }"));
+        let homeless = EnvironmentVariables::from([("USER", "ci")]);
+
+        let error = require_storage(&with_user, &without_user, &homeless).unwrap_err();
+
+        assert_eq!(error.reason, Reason::LocalState);
+        require_storage(&with_user, &with_user, &homeless).unwrap();
+        require_storage(&with_user, &without_user, &EnvironmentVariables::from([("HOME", "/home/ci")]))
+            .unwrap();
+    }
 
     #[test]
     fn sample_file_has_a_removed_key_and_a_removed_password() {

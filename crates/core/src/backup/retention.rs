@@ -51,7 +51,7 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// which come from a wrong clock, do not count.
     ///
     /// # Errors
-    /// Fails with `backup_storage` if the repository cannot be listed.
+    /// Fails with `backup_storage` if a backup cannot be read, because it may show that another is needed.
     pub fn expired(
         &self,
         document: &ForestDocument,
@@ -60,8 +60,8 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     ) -> Result<Vec<BackupId>, Fault> {
         let trust = BackupTrust::of(document);
         let ids = self.ids()?.into_iter().filter(|id| id <= newest);
-        let backups = ids.filter_map(|id| self.existing(&id, &trust).ok());
-        let backups: Vec<_> = backups.map(|backup| (backup.manifest.backup, backup.author)).collect();
+        let backups: Vec<_> = self
+            .search(ids, &trust, |backups| backups.map(|backup| (backup.summary, backup.author)).collect())?;
 
         let mut expired = expired_backups(&backups, &document.instance, keep);
         expired.retain(|id| document.unfinished_restore().is_none_or(|restore| restore.backup != *id));

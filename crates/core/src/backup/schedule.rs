@@ -48,21 +48,23 @@ impl LatestBackups {
 }
 
 impl<S: BackupStorage + ?Sized> BackupRepository<S> {
-    /// Returns the newest usable backup of each of `streams` that has a recent one. What cannot be read is passed over.
-    #[must_use]
+    /// Returns the newest usable backup of each of `streams` that has a recent one.
+    ///
+    /// # Errors
+    /// Fails if the storage does not deliver a backup that may be the answer.
     pub fn newest_holding(
         &self,
         streams: BTreeSet<String>,
         trust: &BackupTrust,
-    ) -> BTreeMap<String, BackupId> {
-        let ids = self.ids().unwrap_or_default().into_iter().take(MAX_SEARCHED_BACKUPS);
-        first_holding(ids.filter_map(|id| self.existing_outline(&id, trust)), streams)
+    ) -> Result<BTreeMap<String, BackupId>, Fault> {
+        let ids = self.ids()?.into_iter().take(MAX_SEARCHED_BACKUPS);
+        self.search(ids, trust, |backups| first_holding(backups, streams))
     }
 
     /// Returns the last earlier backup of each stream that `backup` has failed to copy, however old that is.
     ///
     /// # Errors
-    /// Fails like [`Self::ids`].
+    /// Fails like [`Self::newest_holding`].
     pub fn last_with_failed_streams(
         &self,
         backup: &BackupSummary,
@@ -73,27 +75,50 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         }
         let streams = backup.failed.iter().map(|stream| stream.name.clone()).collect();
         let ids = self.ids()?.into_iter().filter(|id| *id < backup.id);
-        Ok(first_holding(ids.filter_map(|id| self.existing_outline(&id, trust)), streams))
+        self.search(ids, trust, |backups| first_holding(backups, streams))
     }
 
     /// Returns the last backup with the lost messages of each stream whose sequence had gone back by the time of `backup`,
     /// as it does when the stream is created again. What a restore has replaced does not count as lost.
     ///
     /// # Errors
-    /// Fails like [`Self::ids`].
+    /// Fails like [`Self::newest_holding`].
     pub fn last_before_loss(
         &self,
         backup: &BackupSummary,
         trust: &BackupTrust,
     ) -> Result<BTreeMap<String, BackupId>, Fault> {
         let ids = self.ids()?.into_iter().filter(|id| *id <= backup.id);
-        Ok(last_before_loss(ids.filter_map(|id| self.existing_outline(&id, trust)), &backup.instance))
+        self.search(ids, trust, |backups| last_before_loss(backups, &backup.instance))
     }
 
+    /// Lets `decide` take the valid backups among `ids`. It has no answer if the storage fails for one that it takes.
+    ///
     /// A node reads one backup at a time instead of a catalog, so that its memory does not grow with their number.
-    fn existing_outline(&self, id: &BackupId, trust: &BackupTrust) -> Option<BackupOutline> {
-        let VerifiedBackup { manifest, author } = self.existing(id, trust).ok()?;
-        Some(BackupOutline::new(&manifest, author))
+    pub(super) fn search<T>(
+        &self,
+        mut ids: impl Iterator<Item = BackupId>,
+        trust: &BackupTrust,
+        decide: impl FnOnce(&mut dyn Iterator<Item = BackupOutline>) -> T,
+    ) -> Result<T, Fault> {
+        let mut failure = None;
+        let answer = decide(&mut std::iter::from_fn(|| {
+            for id in ids.by_ref() {
+                match self.existing(&id, trust) {
+                    Ok(VerifiedBackup { manifest, author }) => {
+                        return Some(BackupOutline::new(&manifest, author));
+                    }
+                    Err(err) if err.is_backup_storage_failure() => {
+                        failure = Some(err);
+                        break;
+                    }
+                    // It is forged or damaged, or has been deleted since the listing.
+                    Err(_) => {}
+                }
+            }
+            None
+        }));
+        failure.map_or(Ok(answer), Err)
     }
 
     /// Finds the most recent backups of this `instance` of the forest. Only those of current members count.

@@ -180,6 +180,33 @@ fn retention_keeps_the_last_backup_from_before_a_stream_lost_its_messages() {
 }
 
 #[test]
+fn backup_that_the_storage_does_not_deliver_leaves_every_search_without_an_answer() {
+    type Search = fn(&WritableRepository, &BackupSummary) -> Option<Fault>;
+    let searches: [(&str, Search); 4] = [
+        ("missing stream", |backups, _| backups.newest_holding(["GONE".to_owned()].into(), &TRUST).err()),
+        ("failed stream", |backups, newest| backups.last_with_failed_streams(newest, &TRUST).err()),
+        ("lost messages", |backups, newest| backups.last_before_loss(newest, &TRUST).err()),
+        ("retention", |backups, newest| backups.apply_retention(&DOCUMENT, &newest.id, 1).err()),
+    ];
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    let [_, _, newest] = [1, 2, 3].map(|hour| back_up(&repository, hour));
+    let failed = vec![OmittedStream { name: "GONE".to_owned(), reason: "offline".to_owned() }];
+    let newest = BackupSummary { failed, ..newest.backup };
+
+    // Even root cannot open a file below a link that leads to itself.
+    let data = repository.display_path(&id(2).data_dir());
+    fs::remove_dir_all(&data).unwrap();
+    std::os::unix::fs::symlink(&data, &data).unwrap();
+
+    for (name, search) in searches {
+        let fault = search(&repository, &newest);
+        assert!(fault.as_ref().is_some_and(Fault::is_backup_storage_failure), "{name}: {fault:?}");
+    }
+    assert_eq!(repository.ids().unwrap().len(), 3);
+}
+
+#[test]
 fn deletion_keeps_data_that_a_running_backup_or_an_unreadable_manifest_may_need() {
     let dir = tempfile::tempdir().unwrap();
     let repository = repository(dir.path());

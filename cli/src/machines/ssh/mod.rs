@@ -10,6 +10,7 @@
 pub(super) mod check;
 pub(super) mod client;
 pub(super) mod connection;
+mod data_dir;
 mod departure;
 mod facts;
 mod install;

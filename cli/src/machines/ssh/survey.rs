@@ -376,6 +376,7 @@ async fn check_new_machine(
         );
         return Err(CliError::new(Reason::StoreMismatch, message).with_next(next));
     }
+    connection.check_new_data_dir(machine.data_dir()).await?;
     Ok(if found == FoundStore::Missing { PlannedStoreUse::Create } else { PlannedStoreUse::MoveAside })
 }
 

@@ -129,9 +129,13 @@ fn larger_disk_raises_the_store_limit_without_a_restart() {
     grove.start();
     let wait_for_limit = |mib: u64| {
         wait_for_value(
-            &format!("the node is healthy with a limit of {mib} MiB"),
+            &format!("the node is healthy with a limit of about {mib} MiB"),
             || grove.health(),
-            |health| health["status"] == "pass" && health["jetstream"]["storage_limit_bytes"] == mib << 20,
+            |health| {
+                // The agent's reserve of 16 MiB is not free.
+                let limit = health["jetstream"]["storage_limit_bytes"].as_u64().unwrap_or(0) >> 20;
+                health["status"] == "pass" && (mib - 14..=mib).contains(&limit)
+            },
         )
     };
     wait_for_limit(75);

@@ -128,15 +128,53 @@ pub fn delete_raft_log(dir: &Path, group: &str) -> Result<bool, Fault> {
     })
 }
 
-/// Returns the size in bytes of the file system of the store in `dir`.
+/// The size of a store's file system, and the space that the engine's user has left on it.
+#[derive(Debug, Clone, Copy)]
+pub struct FileSystemSpace {
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+}
+
+/// Measures the file system of the store in `dir`.
 ///
 /// # Errors
 /// Fails with `data_dir` if the file system cannot be queried.
-pub fn file_system_size(dir: &Path) -> Result<u64, Fault> {
+pub fn file_system_space(dir: &Path) -> Result<FileSystemSpace, Fault> {
     let stats = rustix::fs::statvfs(dir).map_err(|err| {
         Fault::new(Reason::DataDir, format!("failed to measure the file system of {}: {err}", dir.display()))
     })?;
-    Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
+    Ok(FileSystemSpace {
+        total_bytes: stats.f_blocks.saturating_mul(stats.f_frsize),
+        free_bytes: stats.f_bavail.saturating_mul(stats.f_frsize),
+    })
+}
+
+/// Returns the size of the message blocks in the store in `dir`. A stream that cannot be read does not count.
+///
+/// # Errors
+/// Fails with `data_dir` if the streams cannot be listed.
+pub fn stored_bytes(dir: &Path) -> Result<u64, Fault> {
+    let mut total = 0_u64;
+    for (account, streams) in streams_by_account(dir)? {
+        for stream in streams {
+            let bytes = stream_bytes(dir, &account, &stream, &mut ListingBudget::default());
+            total = total.saturating_add(bytes.ok().flatten().unwrap_or(0));
+        }
+    }
+    Ok(total)
+}
+
+/// Returns the size of a stream's message blocks, or `None` if it has no directory for them.
+fn stream_bytes(
+    dir: &Path,
+    account: &str,
+    stream: &str,
+    budget: &mut ListingBudget,
+) -> Result<Option<u64>, Fault> {
+    let path = format!("{STORE_SUBDIR}/{account}/streams/{stream}/msgs");
+    let Some(blocks) = open_subdir(dir, &path)? else { return Ok(None) };
+    let names = blocks.list_within(budget).map_err(|err| unreadable_fault(dir, &err))?;
+    Ok(Some(names.iter().filter_map(|name| blocks.size_of(name).ok()).fold(0, u64::saturating_add)))
 }
 
 /// Returns the qualified names of up to `count` streams that take the most space in the store in `dir`, the largest first.
@@ -149,10 +187,7 @@ pub fn largest_streams(dir: &Path, count: usize) -> Result<Vec<String>, Fault> {
     let mut sizes = Vec::new();
     for (account, streams) in list_streams(dir, &mut budget)? {
         for stream in streams {
-            let path = format!("{STORE_SUBDIR}/{account}/streams/{stream}/msgs");
-            let Some(blocks) = open_subdir(dir, &path)? else { continue };
-            let names = blocks.list_within(&mut budget).map_err(|err| unreadable_fault(dir, &err))?;
-            let bytes: u64 = names.iter().filter_map(|name| blocks.size_of(name).ok()).sum();
+            let Some(bytes) = stream_bytes(dir, &account, &stream, &mut budget)? else { continue };
             sizes.push((Reverse(bytes), qualify(&account, &stream)));
         }
     }

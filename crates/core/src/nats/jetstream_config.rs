@@ -27,7 +27,8 @@ forest_basics::config_sections! {
         /// NimsForest takes only an interval. Default: `always`, or `1s` with NimsForest.
         #[schemars(with = "Option<String>")]
         sync: Option<JetStreamSyncPolicy> as "`always` or duration",
-        /// Limit for file streams. A percentage refers to the size of the store's file system. Default: `75%`.
+        /// Limit for file streams. A percentage refers to the size of the store's file system. Default: 75 % of
+        /// the space that other files leave.
         #[schemars(with = "Option<String>", extend("type" = ["string", "integer"]))]
         max_file_store: Option<StoreSizeLimit> as "size or percentage",
         /// Limit for memory streams. A percentage refers to the machine's memory. Default: `25%`, but at most `4GiB`.

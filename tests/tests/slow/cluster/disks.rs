@@ -89,6 +89,55 @@ fn disks_that_fill_in_turn_lose_no_acknowledged_message() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn half_full_disks_refuse_jobs_before_their_servers_stop() {
+    let server = nats::server();
+    let mut forest = TestForest::new(&server);
+    let mut disks = Vec::new();
+    for number in 1..=3 {
+        let mut node =
+            node_builder(&format!("grove-node-{number}"), &server).registry(forest.registry()).prepare();
+        let disk = SizeLimitedTmpfs::for_node_dirs(&node, &["jetstream"]);
+        disk.resize(720);
+        disk.fill_leaving(360);
+        disks.push(disk);
+        node.start();
+        forest.nodes.push(node);
+    }
+    forest.wait_until_healthy();
+    let engines: Vec<_> = forest.nodes.iter().map(Node::engine_pid).collect();
+    let client = BlockingJetStreamTestClient::connect(&forest.client_addresses());
+    let retention = async_nats::jetstream::stream::RetentionPolicy::WorkQueue;
+    let config = async_nats::jetstream::stream::Config { retention, ..replicated_stream_config("jobs", 3) };
+    client.run(async |js| create_stream_with_retry(&js, config).await);
+    let worker = serde_json::json!({"durable_name": "worker", "ack_policy": "explicit"});
+    client.request(
+        "CONSUMER.CREATE.jobs.worker",
+        &serde_json::json!({"stream_name": "jobs", "config": worker}),
+    );
+
+    let acknowledged = client.run(async |js| {
+        let mut count = 0_u64;
+        while let Ok(ack) = js.publish("jobs.new", vec![b'x'; 500_000].into()).await
+            && ack.await.is_ok()
+        {
+            count += 1;
+        }
+        count
+    });
+
+    assert!(acknowledged > 400, "only {acknowledged} jobs were acknowledged");
+    assert!(engines.iter().all(|pid| process::is_running(*pid)), "a server was stopped");
+    // Servers above their store limit elect no leader, so the worker needs a higher limit. Free space raises it.
+    disks.iter().for_each(SizeLimitedTmpfs::free);
+    for _ in 0..acknowledged {
+        let job = client.fetch_one("jobs", "worker");
+        client.run(async |_| job.double_ack().await.unwrap());
+    }
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn advised_command_starts_the_servers_on_a_full_disk_so_that_a_stream_can_be_purged() {
     // This disk holds the stores, the state and runtime directories, the share and the state of morpheus.
     let cli = LocalForestCliFixture::new();

@@ -46,13 +46,13 @@ impl RunningEngineStore {
             return None;
         }
         // The step `data_dir` reports a store that cannot be inspected.
-        self.reported.options.with_raised_limits(settings).ok()?
+        self.reported.with_raised_limits(settings).ok()?
     }
 
     /// Returns the fault to report if a restart would change the engine's options. Blocks, but writes nothing.
     pub(super) fn restart_needed_fault(self, settings: &AgentSettings) -> Option<Fault> {
         // The step `data_dir` reports a store that cannot be inspected.
-        let changes = self.reported.options.changes_at_next_start(settings).ok()?;
+        let changes = self.reported.changes_at_next_start(settings).ok()?;
         if changes.is_empty() {
             return None;
         }

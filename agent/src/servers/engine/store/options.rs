@@ -1,7 +1,8 @@
 //! The JetStream options that are chosen at each start of a server: its sync policy and its store limits.
 //!
-//! They follow the `jetstream` section and the size of the disk and the memory. The free space is not used, because a
-//! server that restarted while the disk was briefly full would keep a tiny limit.
+//! They follow the `jetstream` section and the size of the disk and the memory. The default file limit leaves out the space
+//! that other files take, so that publishers are refused before the disk is full. It rises while the server runs, but
+//! only a start can lower it.
 //!
 //! A limit is never below what the server needs to recover its streams:
 //!
@@ -10,7 +11,7 @@
 //! - 2.12.8 does not recreate its replica of a memory stream whose `max_bytes` exceeds the limit. 2.15.1 does.
 //! - A replica of a memory stream is refilled from its peers, and a server above its limit stops catching up.
 //!
-//! A file limit below the stored bytes is applied as configured. Both versions then start and serve all messages, but
+//! An explicit file limit below the stored bytes is applied as configured. Both versions then start and serve all messages, but
 //! refuse new ones.
 
 use std::time::Duration;
@@ -24,12 +25,15 @@ use serde::{Deserialize, Serialize};
 use crate::config::AgentSettings;
 use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
 use crate::servers::engine::config_comments::{JETSTREAM_COMMENT, from_comment};
+use crate::servers::engine::store::FileSystemSpace;
 use crate::servers::engine::{EngineProperties, config_files, store};
 
 const DEFAULT_MEMORY_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(25);
 const MAX_DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 /// The memory that streams need is recorded in steps of this many bytes, so that the record rarely changes.
 const MEMORY_DEMAND_STEP_BYTES: u64 = 16 << 20;
+/// Number of steps up to the limit in which the size of the file streams is reported.
+const STORED_BYTES_STEPS: u64 = 32;
 /// Time that a server gets to refill its replicas of memory streams before a lower demand is believed.
 const MEMORY_REFILL_PERIOD: Duration = Duration::from_secs(600);
 /// A limit that follows the disk or the memory is outdated once it is off by more than this percentage. The reported
@@ -55,77 +59,59 @@ impl JetStreamStoreOptions {
         max_file: StoreSizeLimit::MIN_BYTES,
     };
 
-    /// Returns the options for the next start of the engine. Writes nothing.
+    /// Returns these configured options with the limits that the existing streams need. Writes nothing.
     ///
     /// # Errors
-    /// Fails with `data_dir` if the store or its file system cannot be inspected.
-    pub fn for_next_start(settings: &AgentSettings) -> Result<Self, Fault> {
-        let configured = Self::configured(settings)?;
+    /// Fails with `data_dir` if the store cannot be inspected.
+    pub fn raised_to_demand(self, settings: &AgentSettings) -> Result<Self, Fault> {
         Ok(Self {
-            max_memory: configured.max_memory.max(MemoryStreamDemand::load(settings).bytes),
-            max_file: configured.max_file.max(store::format::reserved_bytes(&settings.engine.data_dir)?),
-            ..configured
+            max_memory: self.max_memory.max(MemoryStreamDemand::load(settings).bytes),
+            max_file: self.max_file.max(store::format::reserved_bytes(&settings.engine.data_dir)?),
+            ..self
         })
     }
 
-    /// Returns the options that the operator asks for on this machine, whatever the streams need.
+    /// Returns the options that the operator asks for on this machine, whatever the streams reserve.
     ///
     /// # Errors
-    /// Fails with `data_dir` if the store's file system cannot be inspected.
+    /// Fails with `data_dir` if the store or its file system cannot be inspected.
     pub fn configured(settings: &AgentSettings) -> Result<Self, Fault> {
         Self::for_section(settings, &configured_jetstream_section(settings))
     }
 
     /// Returns what `section` means on this machine. Fails like [`Self::configured`].
     pub fn for_section(settings: &AgentSettings, section: &JetStreamSection) -> Result<Self, Fault> {
-        let info = rustix::system::sysinfo();
-        let memory = info.totalram.saturating_mul(u64::from(info.mem_unit));
-        let disk = store::file_system_size(&settings.engine.data_dir)?;
-        Ok(Self::for_capacity(section, memory, disk))
+        let dir = &settings.engine.data_dir;
+        let disk = store::file_system_space(dir)?;
+        let stored = if section.max_file_store.is_none() { store::stored_bytes(dir)? } else { 0 };
+        Ok(Self::for_capacity(section, memory_size(), disk, stored))
     }
 
-    fn for_capacity(section: &JetStreamSection, memory: u64, disk: u64) -> Self {
+    /// `stored` is the number of bytes that the streams take on `disk`.
+    fn for_capacity(section: &JetStreamSection, memory: u64, disk: FileSystemSpace, stored: u64) -> Self {
+        let available = disk.free_bytes.saturating_add(stored).min(disk.total_bytes);
         Self {
             sync: section.sync_policy(),
             max_memory: match section.max_memory_store {
                 Some(limit) => limit.to_bytes(memory),
                 None => DEFAULT_MEMORY_LIMIT.to_bytes(memory).min(MAX_DEFAULT_MEMORY_BYTES),
             },
-            max_file: section.max_file_store.unwrap_or(StoreSizeLimit::DEFAULT_FOR_FILES).to_bytes(disk),
+            max_file: match section.max_file_store {
+                Some(limit) => limit.to_bytes(disk.total_bytes),
+                None => StoreSizeLimit::DEFAULT_FOR_FILES.to_bytes(available).max(stored.min(available)),
+            },
         }
     }
 
-    /// Describes each option that a restart of a server with these options would change. Writes nothing.
-    ///
-    /// # Errors
-    /// Fails like [`Self::for_next_start`].
-    pub fn changes_at_next_start(self, settings: &AgentSettings) -> Result<Vec<String>, Fault> {
-        let section = &configured_jetstream_section(settings);
-        // This runs in every reconcile pass, so read the streams' files only if there may be a change.
-        if self.changes_to(Self::configured(settings)?, section).is_empty() {
-            return Ok(Vec::new());
+    /// Returns the options that a server with these should get in place of `next`. Other files come and go, so their growth
+    /// is no reason for a restart.
+    fn successor(self, next: Self, section: &JetStreamSection, disk: FileSystemSpace) -> Self {
+        let highest_default = StoreSizeLimit::DEFAULT_FOR_FILES.to_bytes(disk.total_bytes);
+        let tolerance = self.max_file / 100 * CAPACITY_TOLERANCE_PERCENT;
+        if section.max_file_store.is_some() || self.max_file > highest_default.saturating_add(tolerance) {
+            return next;
         }
-        Ok(self.changes_to(Self::for_next_start(settings)?, section))
-    }
-
-    /// Returns the options that bring a server with these options up to date, if that takes only higher limits. Writes
-    /// nothing.
-    ///
-    /// # Errors
-    /// Fails like [`Self::for_next_start`].
-    pub fn with_raised_limits(self, settings: &AgentSettings) -> Result<Option<Self>, Fault> {
-        if self.changes_at_next_start(settings)?.is_empty() {
-            return Ok(None);
-        }
-
-        let next = Self::for_next_start(settings)?;
-        let raised = Self {
-            max_memory: self.max_memory.max(next.max_memory),
-            max_file: self.max_file.max(next.max_file),
-            ..self
-        };
-        let is_sufficient = raised.changes_to(next, &configured_jetstream_section(settings)).is_empty();
-        Ok(if is_sufficient { Some(raised) } else { None })
+        Self { max_file: next.max_file.max(self.max_file), ..next }
     }
 
     fn changes_to(self, next: Self, section: &JetStreamSection) -> Vec<String> {
@@ -159,6 +145,8 @@ impl JetStreamStoreOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReportedJetStreamStore {
     pub options: JetStreamStoreOptions,
+    /// The size of its file streams. It is rounded, so that the report rarely changes.
+    stored_bytes: u64,
     /// The memory that its streams need. It is `None` without a meta leader, because a server that has just started
     /// does not know its streams yet.
     pub memory_demand: Option<MemoryStreamDemand>,
@@ -177,10 +165,60 @@ impl ReportedJetStreamStore {
         let steps = jsz.memory.max(jsz.reserved_memory).div_ceil(MEMORY_DEMAND_STEP_BYTES);
         // Rounding up must not raise the limit with every restart.
         let bytes = steps.saturating_mul(MEMORY_DEMAND_STEP_BYTES).min(max_memory);
+        let file_step = (max_file / STORED_BYTES_STEPS).max(1);
         Some(Self {
+            stored_bytes: jsz.storage / file_step * file_step,
             options: JetStreamStoreOptions { sync: config.sync_policy()?, max_memory, max_file },
             memory_demand: if jsz.lacks_meta_leader() { None } else { Some(MemoryStreamDemand { bytes }) },
         })
+    }
+
+    /// Describes each option that is outdated until the server restarts. Writes nothing.
+    ///
+    /// # Errors
+    /// Fails like [`JetStreamStoreOptions::configured`].
+    pub fn changes_at_next_start(self, settings: &AgentSettings) -> Result<Vec<String>, Fault> {
+        let section = &configured_jetstream_section(settings);
+        Ok(self.options.changes_to(self.wanted_options(settings, section)?, section))
+    }
+
+    /// Returns the options that bring the server up to date, if that takes only higher limits. Writes nothing.
+    ///
+    /// # Errors
+    /// Fails like [`JetStreamStoreOptions::configured`].
+    pub fn with_raised_limits(
+        self,
+        settings: &AgentSettings,
+    ) -> Result<Option<JetStreamStoreOptions>, Fault> {
+        let section = &configured_jetstream_section(settings);
+        let next = self.wanted_options(settings, section)?;
+        if self.options.changes_to(next, section).is_empty() {
+            return Ok(None);
+        }
+
+        let raised = JetStreamStoreOptions {
+            max_memory: self.options.max_memory.max(next.max_memory),
+            max_file: self.options.max_file.max(next.max_file),
+            ..self.options
+        };
+        Ok(if raised.changes_to(next, section).is_empty() { Some(raised) } else { None })
+    }
+
+    fn wanted_options(
+        self,
+        settings: &AgentSettings,
+        section: &JetStreamSection,
+    ) -> Result<JetStreamStoreOptions, Fault> {
+        let running = self.options;
+        let disk = store::file_system_space(&settings.engine.data_dir)?;
+        // This runs in every reconcile pass, so read the streams' files only if there may be a change.
+        let estimate = JetStreamStoreOptions::for_capacity(section, memory_size(), disk, self.stored_bytes);
+        if running.changes_to(running.successor(estimate, section, disk), section).is_empty() {
+            return Ok(running);
+        }
+
+        let next = JetStreamStoreOptions::for_section(settings, section)?.raised_to_demand(settings)?;
+        Ok(running.successor(next, section, disk))
     }
 }
 
@@ -213,6 +251,11 @@ impl MemoryStreamDemand {
     }
 }
 
+fn memory_size() -> u64 {
+    let info = rustix::system::sysinfo();
+    info.totalram.saturating_mul(u64::from(info.mem_unit))
+}
+
 /// Returns the `jetstream` section that applies to the engine's next start.
 fn configured_jetstream_section(settings: &AgentSettings) -> JetStreamSection {
     // A standby server syncs every message. `jetstream.sync` is the interval for the embedded server alone.
@@ -237,10 +280,37 @@ mod tests {
     const MIB: u64 = 1 << 20;
     const GIB: u64 = 1 << 30;
 
+    fn empty_disk(bytes: u64) -> FileSystemSpace {
+        FileSystemSpace { total_bytes: bytes, free_bytes: bytes }
+    }
+
+    #[test]
+    fn default_file_limit_leaves_out_other_files_but_never_falls_below_the_streams() {
+        let limit = |free_gib: u64, stored_gib: u64| {
+            let disk = FileSystemSpace { total_bytes: 80 * GIB, free_bytes: free_gib * GIB };
+            JetStreamStoreOptions::for_capacity(&JetStreamSection::default(), GIB, disk, stored_gib * GIB)
+                .max_file
+        };
+        assert_eq!([limit(40, 0), limit(15, 25), limit(1, 20)], [30 * GIB, 30 * GIB, 20 * GIB]);
+    }
+
+    #[test]
+    fn growth_of_other_files_needs_no_restart_but_a_return_to_the_default_does() {
+        let section = JetStreamSection::default();
+        let disk = FileSystemSpace { total_bytes: 80 * GIB, free_bytes: 8 * GIB };
+        let next = JetStreamStoreOptions::for_capacity(&section, GIB, disk, 0);
+        let count_changes = |limit_gib: u64| {
+            let running = JetStreamStoreOptions { max_file: limit_gib * GIB, ..next };
+            running.changes_to(running.successor(next, &section, disk), &section).len()
+        };
+        assert_eq!([1, 60, 76].map(count_changes), [1, 0, 1]);
+    }
+
     #[test]
     fn default_options_sync_always_and_follow_the_disk_and_the_memory() {
-        let options =
-            |memory, disk| JetStreamStoreOptions::for_capacity(&JetStreamSection::default(), memory, disk);
+        let options = |memory, disk| {
+            JetStreamStoreOptions::for_capacity(&JetStreamSection::default(), memory, empty_disk(disk), 0)
+        };
         let sync = JetStreamSyncPolicy::Always;
         assert_eq!(
             options(4 * GIB, 40 * GIB),
@@ -255,7 +325,7 @@ mod tests {
     #[test]
     fn limit_that_follows_the_disk_is_outdated_only_after_a_large_change() {
         let section = JetStreamSection::default();
-        let options = |disk| JetStreamStoreOptions::for_capacity(&section, GIB, disk);
+        let options = |disk| JetStreamStoreOptions::for_capacity(&section, GIB, empty_disk(disk), 0);
         assert_eq!(options(40 * GIB).changes_to(options(42 * GIB), &section), [""; 0]);
         assert_eq!(
             options(40 * GIB).changes_to(options(80 * GIB), &section),
@@ -269,7 +339,8 @@ mod tests {
         let mut settings = settings(dir.path());
         settings.engine.jetstream.max_file_store = Some(StoreSizeLimit::Bytes(8 * MIB));
         settings.engine.jetstream.max_memory_store = Some(StoreSizeLimit::Bytes(8 * MIB));
-        let next = || JetStreamStoreOptions::for_next_start(&settings).unwrap();
+        let next =
+            || JetStreamStoreOptions::configured(&settings).unwrap().raised_to_demand(&settings).unwrap();
         assert_eq!((next().max_file, next().max_memory), (8 * MIB, 8 * MIB));
 
         for (stream, max_bytes) in [("A", json!(20 * MIB)), ("B", json!(30 * MIB)), ("UNLIMITED", json!(-1))]
@@ -288,8 +359,11 @@ mod tests {
         reported.memory_demand.unwrap().persist(&settings, Duration::ZERO).unwrap();
 
         assert_eq!((next().max_file, next().max_memory), (50 * MIB, 32 * MIB));
-        assert_eq!(next().changes_at_next_start(&settings).unwrap(), [""; 0]);
-        assert_eq!(reported.options.changes_at_next_start(&settings).unwrap().len(), 2);
+        assert_eq!(
+            ReportedJetStreamStore { options: next(), ..reported }.changes_at_next_start(&settings).unwrap(),
+            [""; 0]
+        );
+        assert_eq!(reported.changes_at_next_start(&settings).unwrap().len(), 2);
     }
 
     #[test]
@@ -307,7 +381,7 @@ mod tests {
 
     #[test]
     fn choosing_options_fails_naming_the_directory_that_cannot_be_measured() {
-        let fault = JetStreamStoreOptions::for_next_start(&settings(Path::new("/nowhere"))).unwrap_err();
+        let fault = JetStreamStoreOptions::configured(&settings(Path::new("/nowhere"))).unwrap_err();
         assert_eq!(fault.reason, Reason::DataDir);
         assert!(fault.message.contains("/nowhere"), "{fault}");
     }

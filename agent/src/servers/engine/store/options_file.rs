@@ -37,12 +37,13 @@ impl<'a> StoreOptionsFile<'a> {
     /// # Errors
     /// Fails with `data_dir` if the store cannot be inspected, and with `state_dir` if the file cannot be written.
     pub fn write_for_next_start(&self) -> Result<(), Fault> {
-        let options = JetStreamStoreOptions::for_next_start(self.settings)?;
+        let configured = JetStreamStoreOptions::configured(self.settings)?;
+        let options = configured.raised_to_demand(self.settings)?;
         let text = render(options);
         if is_written_for_user(self.user(), &self.path, &text) {
             return Ok(());
         }
-        if options != JetStreamStoreOptions::configured(self.settings)? {
+        if options != configured {
             tracing::warn!(
                 max_file_store = options.max_file,
                 max_memory_store = options.max_memory,

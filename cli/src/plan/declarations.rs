@@ -87,12 +87,23 @@ impl Target {
     ///
     /// # Errors
     /// Fails with `not_supported` if the forest cannot have these accounts or declarations, and with `declaration_refused`
-    /// if a stream would begin to store retries twice.
+    /// if a stream would begin to store retries twice or to delete unfinished jobs.
     pub(crate) fn apply_declarations(
         &mut self,
         observed: &ObservedForest,
         keeps_undeclared: bool,
     ) -> Result<(), CliError> {
+        let lossy = self.document.spec.protect_unfinished_work(&observed.document.spec);
+        if !lossy.is_empty() {
+            let message = format!(
+                "{}: a queue with `allow_msg_schedules` cannot refuse messages, so its limit would delete unfinished \
+                 jobs; nothing was changed",
+                format_name_list(&lossy)
+            );
+            let next = "remove the limit, or accept that with `discard: old`";
+            return Err(CliError::new(Reason::DeclarationRefused, message).with_next(next));
+        }
+
         let spec = &self.document.spec;
         let forest = &spec.name;
         let refuse = |problem: String, next: &str| {

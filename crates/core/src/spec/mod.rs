@@ -17,6 +17,7 @@ mod acme;
 mod backup;
 mod clients;
 mod diff;
+mod discard;
 mod effects;
 mod engine;
 pub mod engine_files;

@@ -160,13 +160,15 @@ const STREAM_FIELDS: &[Field] = &[
         rule::discard,
         Choice(&["old", "new"]),
         "Whether a full stream removes old messages or refuses new ones. \
-         Default: `new` for a work queue or an interest stream without `allow_msg_schedules`, and otherwise `old`.",
+         Default: `new` for a work queue or an interest stream without `allow_msg_schedules`, and for a new stream with \
+         `consumers` and `max_bytes` or `max_msgs` that has no origin, schedules or counters; otherwise `old`.",
     ),
     Field::new(
         "discard_new_per_subject",
         rule::discard,
         Flag,
-        "Whether `discard: new` also applies to `max_msgs_per_subject`.",
+        "Whether `discard: new` also applies to `max_msgs_per_subject`. \
+         Default: `true` for a new work queue or interest stream with both, and otherwise `false`.",
     ),
     Field::new(
         "duplicate_window",
@@ -609,7 +611,9 @@ impl StreamSpec {
         table.check_names::<ConsumerName>("consumers")?;
         let consumers =
             named_sections(&table.at("consumers"), |table| FieldValues::parse(CONSUMER_FIELDS, table))?;
-        Ok(Self { values, consumers })
+        let mut spec = Self { values, consumers };
+        spec.spell_out_discard_policy(|key| table.get(key).is_some());
+        Ok(spec)
     }
 }
 

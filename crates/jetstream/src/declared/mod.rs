@@ -233,7 +233,9 @@ impl DeclaredStreams {
             };
             let consumers = consumers.into_iter().map(declare).collect();
             let values = defaults.declare_stream(kind, name, &info.config);
-            account.declarations_mut(kind).insert(name.to_owned(), StreamSpec { values, consumers });
+            let mut declared = StreamSpec { values, consumers };
+            declared.spell_out_discard_policy(|_| true);
+            account.declarations_mut(kind).insert(name.to_owned(), declared);
         }
 
         Ok(spec)

@@ -269,6 +269,27 @@ fn declared_streams_follow_the_spec_and_others_are_left_alone_until_they_are_ado
 
     assert_deleted_stream_with_a_backup_is_recreated_only_with_consent(&cli, &client, &restarted);
     assert_long_plans_hide_only_routine_rows(&cli);
+    assert_limits_of_new_streams_refuse_messages(&cli, &client);
+}
+
+fn assert_limits_of_new_streams_refuse_messages(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    let spec = "name: grove\nstreams:\n  READ: { max_msgs: 2, consumers: { billing: {} } }\n  \
+                JOBS: { retention: workqueue, max_msgs_per_subject: 2 }";
+    cli.apply_expecting("applied", spec, &["--prune", "--accept-data-loss"]);
+    cli.apply_expecting("unchanged", spec, &[]);
+
+    for subject in ["READ", "JOBS"] {
+        client.publish_numbered(subject, 2);
+        let third = client.run(async |js| js.publish(subject, "third".into()).await.unwrap().await);
+        assert!(third.is_err(), "{subject} has deleted an unread message");
+    }
+
+    let scheduled =
+        format!("{spec}\n  DUE: {{ retention: workqueue, max_msgs: 2, allow_msg_schedules: true }}");
+    assert_eq!(cli.apply_error(&scheduled, &[])["reason"], "declaration_refused");
 }
 
 fn assert_deleted_stream_with_a_backup_is_recreated_only_with_consent(

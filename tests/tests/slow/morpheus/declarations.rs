@@ -39,12 +39,12 @@ streams | loses messages | max_age | | 100ms | duplicate_window: 100ms
 streams | loses no stored message | max_age | | 1d |
 streams | loses messages | max_bytes | | 200 |
 streams | loses messages | max_msgs | | 2 |
-streams | harmless | max_msgs | 10 | |
+streams | harmless | max_msgs | 10 | | discard: old
 streams | loses messages | max_msgs_per_subject | | 2 |
 streams | interrupts clients | max_msg_size | | 100 |
 streams | interrupts clients | max_consumers | | 2 |
 streams | interrupts clients | discard | | new |
-streams | loses messages | discard | new | | max_msgs: 5
+streams | loses messages | discard | new | old | max_msgs: 5
 streams | interrupts clients | discard_new_per_subject | | true | discard: new, max_msgs_per_subject: 9
 streams | acts later | duplicate_window | | 1h |
 streams | interrupts clients | duplicate_window | | 1m |

@@ -26,6 +26,7 @@ use forest_core::rpc::UnlockedSnapshot;
 use forest_core::signed_document::{ForestDocument, StatementAuthor, TrustedDocument};
 use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
+use forest_core::streams::format_name_list;
 
 use self::instances::{InstancePeriods, ahead_in_previous_instance, find_second_writer};
 pub(crate) use self::latest::SkippedBackup;
@@ -36,7 +37,9 @@ use crate::error::CliError;
 use crate::machines::backups::find_backup_share;
 use crate::machines::context::CliCommandContext;
 use crate::machines::spec_file::is_spec_file;
+use crate::sanitize;
 use crate::share::registry_client::{RegistryClient, known_operators, revoked_keys};
+use crate::ui::table::shorten;
 
 /// The name that selects the newest backup.
 pub(crate) const LATEST: &str = "latest";
@@ -407,6 +410,25 @@ pub(crate) fn find_backup_problems(
     let mut problems = Vec::from_iter(find_damage(&repository, &ids, &trust));
     problems.extend(find_second_writer(&repository, &ids, &document, &trust));
     Ok(problems)
+}
+
+/// Names each earlier backup that has the last copy of streams which no longer existed at the time of backup `id`.
+pub(crate) fn describe_missing_streams(catalog: &BackupCatalog, id: &BackupId) -> Vec<String> {
+    let Some(backup) = catalog.backups.iter().find(|backup| backup.summary.id == *id) else {
+        return Vec::new();
+    };
+    let mut by_backup = BTreeMap::<_, Vec<_>>::new();
+    for (stream, last) in catalog.last_with_missing_streams(backup) {
+        by_backup.entry(last).or_default().push(stream);
+    }
+
+    let describe = |(last, streams): (BackupId, Vec<String>)| {
+        let streams = sanitize::line(&format_name_list(&streams));
+        format!(
+            "{streams} no longer existed at backup {id}; the last copy is in backup {last}, which stays until you delete it"
+        )
+    };
+    shorten(by_backup.into_iter().rev().map(describe))
 }
 
 /// Returns the next step of an error after which only the operator can decide how to restore. Each choice has a line.

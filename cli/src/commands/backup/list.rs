@@ -21,7 +21,9 @@ use crate::machines::context::CliCommandContext;
 use crate::machines::listing::{FoundForests, list_forests};
 use crate::observe::backup::instances::InstancePeriods;
 use crate::observe::backup::location::BackupLocation;
-use crate::observe::backup::{BackupForestArg, BackupSignerArg, load_trust, operator_identity};
+use crate::observe::backup::{
+    BackupForestArg, BackupSignerArg, describe_missing_streams, load_trust, operator_identity,
+};
 use crate::sanitize;
 use crate::ui::table::Table;
 use crate::ui::{CliCommandResult, CommandResult, Text, pluralize};
@@ -128,6 +130,10 @@ pub(super) fn run(args: &ListBackupsArgs, cx: &CliCommandContext<'_>) -> Command
     let mut lines = Text::from(format!("{} in {path}", pluralize(backups.len(), "backup")));
     if !backups.is_empty() {
         lines.push(render_backups(&backups, &missing_files));
+    }
+
+    if let Some(newest) = backups.iter().find(|backup| !backup.filtered) {
+        lines.extend(describe_missing_streams(&catalog, &newest.id).into_iter().map(Text::warning));
     }
 
     let overlapping = InstancePeriods::new(&catalog, &trust).overlapping();

@@ -29,7 +29,7 @@ use crate::error::CliError;
 use crate::execute::ExecutionOptions;
 use crate::machines::context::{CliCommandContext, ForestAccess, OpenedForest};
 use crate::machines::spec_file::find_on_machines;
-use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup};
+use crate::observe::backup::{BackupContentArgs, BackupForestArg, OpenedBackup, describe_missing_streams};
 use crate::plan::task::{BackupRestore, Task};
 use crate::sanitize;
 use crate::ui::CommandResult;
@@ -159,6 +159,10 @@ impl RestoreOperation<'_> {
                 sanitize::line(&format_name_list(names)),
                 quote_if_needed(&self.backup.reference_to(id))
             ));
+        }
+
+        if content.stream.is_empty() {
+            change.target.summary.warnings.extend(describe_missing_streams(&self.backup.catalog, &backup.id));
         }
 
         let gaps = self.gaps_error();

@@ -6,6 +6,7 @@ use std::io;
 
 use forest_basics::fault::Fault;
 
+use super::schedule::last_copies;
 use super::{BackupAuthor, BackupRepository, BackupStorage, BackupSummary, BackupTrust, map_concurrently};
 use crate::backup_location::{BackupId, DATA_DIR};
 use crate::signed_document::ForestDocument;
@@ -65,6 +66,11 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
 
         let mut expired = expired_backups(&backups, &document.instance, keep);
         expired.retain(|id| document.unfinished_restore().is_none_or(|restore| restore.backup != *id));
+
+        // Nothing else has the messages of a stream that an application has deleted.
+        let ids = backups.iter().map(|(backup, _)| backup.id.clone());
+        let last = self.search(ids, &trust, |backups| last_copies(backups, &document.instance))?;
+        expired.retain(|id| last.values().all(|needed| needed != id));
 
         if let Some((latest, _)) =
             backups.iter().find(|(backup, author)| *author == BackupAuthor::Member && !backup.filtered)

@@ -165,12 +165,56 @@ impl BackupCatalog {
         first_holding(earlier, backup.failed.iter().map(|stream| stream.name.clone()).collect())
     }
 
+    /// Returns the last backup of each stream with messages that no longer existed at the time of the full `backup`.
+    #[must_use]
+    pub fn last_with_missing_streams(&self, backup: &BackupOutline) -> BTreeMap<String, BackupId> {
+        let summary = &backup.summary;
+        if summary.filtered || summary.during_restore {
+            return BTreeMap::new();
+        }
+        let earlier =
+            self.backups.iter().filter(|other| other.has_document && other.summary.id <= summary.id);
+        let mut last = last_copies(earlier, &summary.instance);
+        last.retain(|name, _| {
+            !backup.has_stream(name)
+                && summary.failed.iter().chain(&summary.skipped).all(|other| other.name != *name)
+        });
+        last
+    }
+
     /// Like [`BackupRepository::last_before_loss`], but reads nothing.
     #[must_use]
     pub fn last_before_loss(&self, backup: &BackupSummary) -> BTreeMap<String, BackupId> {
         let history = self.backups.iter().filter(|other| other.has_document && other.summary.id <= backup.id);
         last_before_loss(history, &backup.instance)
     }
+}
+
+fn is_usable(backup: &BackupOutline) -> bool {
+    // A safety backup holds what the operator wanted to replace.
+    backup.author != BackupAuthor::Revoked
+        && !backup.summary.during_restore
+        && backup.summary.before_restore_of.is_none()
+}
+
+/// Returns the newest usable backup of each stream of `instance`, unless the stream was empty then. The `history` is
+/// ordered newest first.
+pub(super) fn last_copies(
+    history: impl Iterator<Item = impl Borrow<BackupOutline>>,
+    instance: &str,
+) -> BTreeMap<String, BackupId> {
+    let mut found = BTreeMap::new();
+    for backup in history {
+        let backup: &BackupOutline = backup.borrow();
+        if !is_usable(backup) || backup.summary.instance != instance {
+            continue;
+        }
+        for stream in &backup.streams {
+            let copy = if stream.messages > 0 { Some(backup.summary.id.clone()) } else { None };
+            found.entry(stream.name.clone()).or_insert(copy);
+        }
+    }
+    found.into_iter().filter_map(|(stream, id)| Some((stream, id?))).collect()
 }
 
 /// Returns the first usable one of `backups` for each of `streams`. It takes no more backups than that needs.
@@ -183,18 +227,13 @@ fn first_holding(
         && let Some(backup) = backups.next()
     {
         let backup: &BackupOutline = backup.borrow();
-        let summary = &backup.summary;
-        // A safety backup holds what the operator wanted to replace.
-        if backup.author == BackupAuthor::Revoked
-            || summary.during_restore
-            || summary.before_restore_of.is_some()
-        {
+        if !is_usable(backup) {
             continue;
         }
 
         for stream in &backup.streams {
             if let Some(name) = streams.take(&stream.name) {
-                found.insert(name, summary.id.clone());
+                found.insert(name, backup.summary.id.clone());
             }
         }
     }

@@ -154,6 +154,27 @@ fn retention_keeps_a_reused_snapshot_until_its_last_backup_is_deleted() {
 }
 
 #[test]
+fn retention_keeps_the_last_backup_of_a_deleted_stream_and_the_catalog_names_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    for hour in 1..=4 {
+        let pending = PendingBackup::begin(&repository, id(hour), "test").unwrap();
+        let mut manifest = write_files(&pending, hour);
+        manifest.streams.retain(|stream| hour <= 2 || stream.name != "BUSY");
+        manifest.backup.streams = manifest.streams.len();
+        manifest.sign(&DOCUMENT, &NODE_KEYS[0]);
+        pending.commit(&manifest, &TRUST).unwrap();
+    }
+
+    repository.apply_retention(&DOCUMENT, &id(4), 1).unwrap();
+
+    assert_eq!(repository.ids().unwrap(), [id(4), id(2)]);
+    let catalog = repository.read_catalog(&mut BackupTrust::of(&DOCUMENT), None, &|_| {}).unwrap();
+    let missing = catalog.last_with_missing_streams(&catalog.backups[0]);
+    assert_eq!(Vec::from_iter(missing), [("BUSY".to_owned(), id(2))]);
+}
+
+#[test]
 fn retention_keeps_the_last_backup_from_before_a_stream_lost_its_messages() {
     // Each backup has the stream's messages and last sequence. A safety backup also has the hour of the restored one.
     let kept = |history: &[(u64, u64, Option<i64>)]| {

@@ -54,7 +54,7 @@ pub struct BackupForestArg {
     /// The operators that the file lists.
     pub(crate) operators: Vec<OperatorPublicKey>,
     /// The content of the file. It is not signed, so it only says where to find the backups, the machines and the
-    /// servers' binaries.
+    /// servers' binaries, and who has access to a recreated forest.
     pub(crate) spec: Option<Box<ForestSpec>>,
 }
 

@@ -1,5 +1,6 @@
 //! `morpheus backup restore`: restores streams, into a forest that is recreated first if it was lost.
 
+mod access;
 mod accounts;
 mod advice;
 mod ignored_options;

@@ -40,6 +40,34 @@ fn add_forged_backup(created: &Value) -> String {
 
 #[test]
 #[ignore = "slow: make test-slow"]
+fn recreated_forest_has_the_access_of_the_spec_file() {
+    let cli = LocalForestCliFixture::new();
+    let open = "name: grove\nusers: { intern: { unrestricted: true }, shop: { publish: [a] } }";
+    cli.apply_expecting("applied", open, &[]);
+    add_message(&BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222)), "orders", 1, "first");
+    cli.run_ok(&["backup", "create", "grove"]);
+    let before = signed::read_document(&share_path(&cli), "grove");
+    cli.run_ok(&["teardown", "grove"]);
+    let restore = |forest: &str, flag: &str| {
+        let engine = cli.engine.to_str().unwrap();
+        cli.run_ok(&["backup", "restore", forest, "--from", "latest", "--engine-binary", engine, flag])
+    };
+
+    let warnings = restore("grove", "--dry-run")["warnings"].to_string();
+    let file = cli.state.path().join("narrowed.yaml");
+    let narrowed = open.replace("unrestricted: true", "subscribe: [news]");
+    fs::write(&file, format!("{narrowed}\nclients: {{ from: [127.0.0.0/8] }}")).unwrap();
+    restore(file.to_str().unwrap(), "--timeout=5m");
+
+    let after = signed::read_document(&share_path(&cli), "grove");
+    assert!(after.spec.users().values().all(|(_, user)| user.is_limited()), "{:?}", after.spec);
+    assert_eq!(after.spec.clients.from, Some(vec!["127.0.0.0/8".to_owned()]));
+    assert_eq!(after.user_credentials, before.user_credentials);
+    assert!(warnings.contains("user intern with no restrictions"), "{warnings}");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
 fn lost_forest_is_recreated_on_another_machine_only_from_a_spec_that_its_operator_signed() {
     let lost = LocalForestCliFixture::new();
     let secrets = [("API_TOKEN", "token-of-the-test"), ("STORE_KEY", "key-of-the-test")];

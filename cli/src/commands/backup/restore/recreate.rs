@@ -14,11 +14,11 @@ use forest_basics::time::rfc3339;
 use forest_core::backup::BackedUpDocument;
 use forest_core::keys::ca::CaExposure;
 use forest_core::signed_document::{DocumentRejection, ForestDocument};
-use forest_core::spec::{EngineSpec, MachineProviderKind};
+use forest_core::spec::{EngineSpec, ForestSpec, MachineProviderKind};
 use forest_core::streams::format_name_list;
 
 use super::users::select_users;
-use super::{RestoreBackupArgs, RestoreOperation};
+use super::{RestoreBackupArgs, RestoreOperation, access};
 use crate::args::{EngineEnvAndFileArgs, NodeBinaryAndMachineArgs, TimeoutArg};
 use crate::binaries::cache::ArtifactCache;
 use crate::commands::change::{Change, ChangeSource, NewForestInputs};
@@ -95,6 +95,7 @@ pub(super) async fn recreate_if_lost(
     let provider = &dispatch::open_provider(kind, &args.forest.id, load_config(cx)?.engine, cx)?;
 
     let RestoreBackupArgs { forest, recreate, dry_run, .. } = args;
+    let access_note = forest.spec.as_ref().and_then(|file| follow_access_of(file, &mut document));
     let mut spec = document.spec.clone();
     // The backup may be older than the removal of an operator.
     spec.operators.clear();
@@ -165,7 +166,10 @@ pub(super) async fn recreate_if_lost(
 
     let notes = recreation_notes(&document, &change.target.document, backup);
     change.target.summary.notes.extend(notes);
-    if forest.spec.is_some() {
+    change.target.summary.notes.extend(access_note);
+    if forest.spec.is_none() {
+        change.target.summary.warnings.extend(access::describe_returning(&change.target.document.spec));
+    } else {
         let note = "settings such as `backup` and `notify` come from the backup; to take them from your file, run \
                     `morpheus apply -f FILE` afterwards";
         change.target.summary.notes.push(note.to_owned());
@@ -179,6 +183,15 @@ pub(super) async fn recreate_if_lost(
     change.target.summary.precondition = Some(precondition);
 
     restore.run_with(change).await.map(Some)
+}
+
+/// Gives the `lost` forest the access of a spec `file`, and returns a note if that changes anything.
+fn follow_access_of(file: &ForestSpec, lost: &mut ForestDocument) -> Option<String> {
+    let mut followed = lost.spec.clone();
+    access::follow_file(&mut followed, file);
+    let note = access::describe_changes(&lost.spec, &followed);
+    lost.set_spec(followed);
+    note
 }
 
 /// Selects the servers that a spec `file` names in place of those of the `lost` forest, unless the command line names them.

@@ -334,7 +334,7 @@ pub struct CreateBackupArgs {
     #[arg(long)]
     pub full: bool,
     /// Back up only if the schedule says so, delete expired backups, and stop when the standard input ends
-    #[arg(long, hide = true, conflicts_with_all = ["stream", "full"])]
+    #[arg(long, hide = true, conflicts_with = "full")]
     pub scheduled: bool,
 }
 

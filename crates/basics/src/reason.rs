@@ -619,10 +619,10 @@ reasons! {
     StreamNotFaultTolerant = "stream_not_fault_tolerant",
         "to keep a stream available when a node fails, run `nats stream edit STREAM --replicas 3`, or set its num_replicas \
          if the spec declares it";
-    /// In a forest of several machines that schedules no backups, a stream has messages and only one replica. Mirrors, and
-    /// streams that the spec declares with `num_replicas: 1`, do not count.
+    /// In a forest of several machines, a stream has messages and only one replica. Mirrors, and streams that the spec
+    /// declares with `num_replicas: 1`, do not count. Neither does a forest of two nodes that schedules backups.
     StreamSingleCopy = "stream_single_copy",
-        "give the stream three replicas, or schedule backups as in docs/guides/backup.md";
+        "give the stream three replicas, or declare it with one and schedule backups as in docs/guides/backup.md";
     /// A consumer has been offline or without a leader for 20 seconds, although its stream works.
     ConsumerUnavailable = "consumer_unavailable",
         "bring its node back with `morpheus node repair FOREST`; if all nodes are up, look for the consumer's name in \

@@ -201,6 +201,7 @@ impl Services {
             observed: self.context.observed.clone(),
             status_updates: self.context.status_updates.clone(),
             forest_health: forest_health.clone(),
+            streams: self.streams.clone(),
             status: status.clone(),
             events: self.events.clone(),
             stop: self.stop.clone(),

@@ -94,6 +94,12 @@ impl BackupRequest<'_> {
         let trust = &BackupTrust::of(content);
         let repository = open_target(self.settings, content)?;
 
+        // This comes before the marker, because the daemon asks every few minutes.
+        let is_interim = *mode == BackupMode::Scheduled && !self.streams.is_empty();
+        if is_interim && !repository.is_interim_backup_due(content, self.streams, Timestamp::now())? {
+            return Ok(None);
+        }
+
         let label = format!("a backup by {}", self.settings.node);
         let poller = Poller::new(OTHER_BACKUP_TIMEOUT, OTHER_BACKUP_POLL_INTERVAL);
         let pending = loop {
@@ -106,7 +112,7 @@ impl BackupRequest<'_> {
         };
 
         let schedule = if *mode == BackupMode::Scheduled { content.spec.backup_schedule() } else { None };
-        if *mode == BackupMode::Scheduled {
+        if *mode == BackupMode::Scheduled && !is_interim {
             // Another node may have finished a backup since the daemon read the manifests.
             let now = Timestamp::now();
             let latest = repository.latest(trust, &content.instance, now)?;

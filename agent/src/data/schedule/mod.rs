@@ -8,6 +8,7 @@
 //! nothing that the unit's sandbox denies.
 
 mod backup;
+mod single_copies;
 mod verification;
 
 use std::io;
@@ -36,6 +37,7 @@ use forest_host::signals::with_signals_unblocked;
 
 use crate::agent_client::ForestHealthSource;
 use crate::config::AgentSettings;
+use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::node::{BackgroundStatus, NodeStatus, ObservedNodeState};
 
 /// The running binary, even if an upgrade has replaced its file.
@@ -57,6 +59,7 @@ pub struct Scheduler {
     pub observed: watch::Receiver<ObservedNodeState>,
     pub status_updates: watch::Receiver<Arc<NodeStatus>>,
     pub forest_health: Arc<dyn ForestHealthSource>,
+    pub streams: StreamInventoryGatherer,
     /// Receives the state of the jobs for `/health`.
     pub status: watch::Sender<BackgroundStatus>,
     /// Receives the message of an event for each run and each failure.
@@ -115,7 +118,7 @@ impl Scheduler {
     /// Follows the schedules of the signed document until `stop` is cancelled.
     pub async fn run(self) {
         let (backups, verifications) = tokio::join!(BackupJob::load(&self), VerificationJob::load(&self));
-        tokio::join!(self.run_job(backups), self.run_job(verifications));
+        tokio::join!(self.run_job(backups), self.run_job(verifications), self.protect_single_copies());
     }
 
     async fn run_job<J: ScheduledJob>(&self, mut job: J) {

@@ -166,6 +166,8 @@ impl RestoreOperation<'_> {
             change.target.summary.warnings.extend(describe_missing_streams(&self.backup.catalog, &backup.id));
         }
 
+        change.target.summary.warnings.extend(self.newer_interim_warning());
+
         let gaps = self.gaps_error();
         change.target.summary.warnings.extend(gaps.as_ref().map(ToString::to_string));
         let mut report = change.run().await?;

@@ -13,6 +13,7 @@ use crate::signed_document::ForestDocument;
 
 /// Returns the scheduled backups of `instance` that are neither among its newest `keep` nor among its newest `keep` good
 /// ones. `backups` are ordered newest first. Those of nodes that are no longer members expire, but displace no other.
+/// Interim backups, which hold only some streams, have their own count, and expire with the next good backup.
 ///
 /// Other instances are left alone, so that a forest that was planted again, and is still empty, cannot displace the
 /// backups of the one that was lost. The last backup from before another instance's newest stays too, because it shows a
@@ -25,9 +26,18 @@ pub(super) fn expired_backups(
     let mut expired = Vec::new();
     let mut newer = 0;
     let mut newer_good = 0;
+    let mut newer_interim = 0;
     for (backup, author) in
         backups.iter().filter(|(backup, _)| backup.scheduled && backup.instance == instance)
     {
+        if backup.filtered {
+            if newer_good > 0 || newer_interim >= keep.max(1) {
+                expired.push(backup.id.clone());
+            }
+            newer_interim += usize::from(*author == BackupAuthor::Member);
+            continue;
+        }
+
         let successors = if backup.is_good() { newer_good } else { newer };
         if successors >= keep.max(1) {
             expired.push(backup.id.clone());
@@ -78,6 +88,12 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
             let needed = self.last_with_failed_streams(latest, &trust)?;
             let before_loss = self.last_before_loss(latest, &trust)?;
             expired.retain(|id| needed.values().chain(before_loss.values()).all(|needed| needed != id));
+        }
+        // A stream may have lost its messages between two interim backups.
+        let newest = backups.iter().find(|(_, author)| *author == BackupAuthor::Member);
+        if let Some((interim, _)) = newest.filter(|(backup, _)| backup.filtered) {
+            let before_loss = self.last_before_loss(interim, &trust)?;
+            expired.retain(|id| before_loss.values().all(|needed| needed != id));
         }
         Ok(expired)
     }

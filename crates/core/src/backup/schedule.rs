@@ -12,9 +12,12 @@ use super::{
     VerifiedBackup,
 };
 use crate::backup_location::BackupId;
+use crate::signed_document::ForestDocument;
 
 /// Delay before the first retry after a backup that lacks streams.
 const MIN_RETRY_DELAY: Duration = Duration::from_mins(1);
+/// Age from which the copy of a stream with one replica is renewed. With the daemon's delay, that happens hourly.
+const MAX_INTERIM_AGE: Duration = Duration::from_mins(55);
 /// Maximum number of manifests that are searched for a stream that may never have been backed up.
 const MAX_SEARCHED_BACKUPS: usize = 50;
 
@@ -90,6 +93,44 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     ) -> Result<BTreeMap<String, BackupId>, Fault> {
         let ids = self.ids()?.into_iter().filter(|id| *id <= backup.id);
         self.search(ids, trust, |backups| last_before_loss(backups, &backup.instance))
+    }
+
+    /// Returns whether one of `streams`, which have messages on only one node, lacks a recent backup from after its first
+    /// message. An interim backup is a scheduled one of just those streams.
+    ///
+    /// # Errors
+    /// Fails like [`Self::newest_holding`].
+    pub fn is_interim_backup_due(
+        &self,
+        document: &ForestDocument,
+        streams: &[String],
+        now: Timestamp,
+    ) -> Result<bool, Fault> {
+        let Some(schedule) = document.spec.backup_schedule() else { return Ok(false) };
+        if document.unfinished_restore().is_some() {
+            return Ok(false);
+        }
+
+        // An hourly schedule renews the copies itself.
+        let max_age =
+            if schedule.every > Duration::from_hours(1) { MAX_INTERIM_AGE } else { 2 * MAX_INTERIM_AGE };
+        let oldest = BackupId::at(now.checked_sub(max_age).unwrap_or(now));
+        let ids = self.ids()?.into_iter().take_while(|id| *id >= oldest);
+        self.search(ids, &BackupTrust::of(document), |backups| {
+            let mut uncovered: BTreeSet<_> = streams.iter().collect();
+            for backup in backups {
+                let summary = &backup.summary;
+                if is_usable(&backup) && summary.instance == document.instance && !summary.is_in_future(now) {
+                    for stream in backup.streams.iter().filter(|stream| stream.last_seq != Some(0)) {
+                        uncovered.remove(&stream.name);
+                    }
+                }
+                if uncovered.is_empty() {
+                    return false;
+                }
+            }
+            true
+        })
     }
 
     /// Lets `decide` take the valid backups among `ids`. It has no answer if the storage fails for one that it takes.

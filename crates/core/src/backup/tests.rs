@@ -566,6 +566,32 @@ fn retention_keeps_one_backup_that_shows_an_overlap_with_another_instance() {
     assert_eq!(expired(1), [id(4), id(3), id(2)]);
 }
 
+#[test]
+fn interim_backups_displace_no_full_one_and_expire_with_the_next() {
+    let backups = [7, 6, 5, 4, 3, 2, 1].map(|hour| {
+        (BackupSummary { filtered: ![4, 1].contains(&hour), ..summary(hour) }, BackupAuthor::Member)
+    });
+
+    assert_eq!(expired_backups(&backups, "first", 2), [id(5), id(3), id(2)]);
+}
+
+#[test]
+fn interim_backup_is_due_for_a_stream_without_a_copy_from_the_last_hour() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    back_up(&repository, 1);
+    let mut document = DOCUMENT.clone();
+    document.spec = crate::spec::ForestSpec::parse("name: grove\nbackup: { every: 1d }").unwrap();
+    let is_due = |document: &ForestDocument, stream: &str, hour| {
+        repository.is_interim_backup_due(document, &[stream.to_owned()], time(hour)).unwrap()
+    };
+
+    assert!(!is_due(&document, "BUSY", 1));
+    assert!(is_due(&document, "BUSY", 2));
+    assert!(is_due(&document, "NEW", 1));
+    assert!(!is_due(&DOCUMENT, "NEW", 1), "there is no schedule");
+}
+
 proptest! {
     #[test]
     fn retention_bounds_scheduled_backups_and_never_expires_the_last_good_one(

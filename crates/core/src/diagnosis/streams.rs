@@ -109,9 +109,7 @@ impl StreamProblem {
             Some(Reason::StreamReplicaDown) => ("stream", format!("{has} a replica that is not running")),
             Some(Reason::StreamUnderReplicated) => ("stream", format!("{is} under-replicated")),
             Some(Reason::StreamNotFaultTolerant) => ("stream", format!("{has} fewer than three replicas")),
-            Some(Reason::StreamSingleCopy) => {
-                ("stream", format!("{has} one replica and no scheduled backup"))
-            }
+            Some(Reason::StreamSingleCopy) => ("stream", format!("{has} only one replica")),
             Some(Reason::StreamClosed) => ("stream", format!("{is} closed by an unfinished restore")),
             Some(Reason::StreamRolledBack) => ("stream", format!("{has} lost acknowledged messages")),
             Some(Reason::StreamUnreadable) => ("stream", format!("{is} in an unknown state")),
@@ -231,12 +229,14 @@ impl StreamProblem {
             Reason::StreamNotFaultTolerant => {
                 change("set num_replicas to 3", "stream edit STREAM --replicas 3")
             }
-            Reason::StreamSingleCopy if facts.fixed => manual(SCHEDULE_BACKUPS),
+            Reason::StreamSingleCopy if facts.fixed => manual(&format!(
+                "{SCHEDULE_BACKUPS}, and declare the stream in the spec to accept its single replica"
+            )),
             Reason::StreamSingleCopy if facts.missing_nodes > 0 => {
                 manual(&format!("{SCHEDULE_BACKUPS}, or add a third node and give the stream three replicas"))
             }
             Reason::StreamSingleCopy => change("set num_replicas to 3", "stream edit STREAM --replicas 3")
-                .followed_by(&format!(", or {SCHEDULE_BACKUPS}")),
+                .followed_by(", also in any application that creates the stream"),
 
             Reason::StreamFull => change("raise max_bytes", "stream edit STREAM --max-bytes SIZE"),
             Reason::LimitReached => match (facts.limit.as_deref(), &facts.spec_key) {

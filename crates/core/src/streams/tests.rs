@@ -485,7 +485,7 @@ fn operator_is_not_advised_to_scale_a_stream_that_the_agents_have_scaled_down() 
 }
 
 #[test]
-fn messages_on_one_of_several_machines_are_a_warning_unless_they_are_backed_up_or_declared_so() {
+fn messages_on_one_of_several_machines_are_a_warning_unless_they_are_declared_so() {
     let advise = |nodes: &[&str], keys: &str| {
         let mut servers = Vec::from_iter(nodes.iter().map(|node| (*node, None)));
         servers[0].1 = Some(orders(1, "n1", &[]));
@@ -495,13 +495,16 @@ fn messages_on_one_of_several_machines_are_a_warning_unless_they_are_backed_up_o
     let three = ["n1", "n2", "n3"];
 
     let cure = advise(&three, "provider: ssh").unwrap();
-    assert!(cure.contains("`nats stream edit ORDERS --replicas 3`, or schedule backups"), "{cure}");
+    assert!(cure.contains("`nats stream edit ORDERS --replicas 3`, also in any application"), "{cure}");
     assert!(!cure.contains("stream_not_fault_tolerant"), "{cure}");
     assert!(advise(&three[..2], "provider: ssh").unwrap().starts_with("schedule backups"));
     assert!(advise(&three, "provider: hetzner\nbackup: { every: never }").is_some());
 
+    assert!(advise(&three, "provider: ssh\nbackup: { every: 1d }").is_some());
+
+    assert_eq!(advise(&three[..2], "provider: ssh\nbackup: { every: 1d }"), None);
     assert_eq!(advise(&three[..1], "provider: ssh"), None);
-    for keys in ["local", "ssh\nbackup: { every: 1d }", "ssh\nstreams: { ORDERS: { num_replicas: 1 } }"] {
+    for keys in ["local", "ssh\nstreams: { ORDERS: { num_replicas: 1 } }"] {
         assert_eq!(advise(&three, &format!("provider: {keys}")), None, "{keys}");
     }
 }

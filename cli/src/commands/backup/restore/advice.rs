@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use forest_basics::reason::Reason;
+use forest_core::backup::BackupAuthor;
 use forest_core::backup_location::BackupId;
 use forest_core::diagnosis::suggested_command::quote_if_needed;
 use forest_core::keys::OperatorPublicKey;
@@ -105,6 +106,31 @@ impl RestoreOperation<'_> {
         let OpenedBackup { repository, manifest, trust, .. } = &*self.backup;
         let signer = repository.document_signer(&manifest.backup.id);
         signer.filter(|key| trust.operators.contains(key) && !target.operators.contains(key))
+    }
+
+    /// Names the interim backup that has newer copies of some streams than the latest full one, if that is restored.
+    pub(super) fn newer_interim_warning(&self) -> Option<String> {
+        let selected = &self.backup.manifest.backup;
+        if !self.args.content.stream.is_empty() {
+            return None;
+        }
+
+        let backups = self.backup.catalog.backups.iter();
+        let newer: Vec<_> = backups
+            .filter(|other| other.summary.id > selected.id && other.summary.instance == selected.instance)
+            .filter(|other| other.summary.scheduled && other.author != BackupAuthor::Revoked)
+            .collect();
+        let newest = newer.first().filter(|_| newer.iter().all(|other| other.summary.filtered))?;
+
+        let names: Vec<_> = newest.streams.iter().map(|stream| stream.name.clone()).collect();
+        Some(format!(
+            "backup {} has newer copies of {}; to get them, afterwards run `morpheus backup restore {} --from {} \
+             --overwrite`",
+            newest.summary.id,
+            sanitize::line(&format_name_list(&names)),
+            self.args.forest.id,
+            quote_if_needed(&self.backup.reference_to(&newest.summary.id))
+        ))
     }
 
     /// Says what the backup lacks, and where to find it. Returns `None` if it has all that was asked for.

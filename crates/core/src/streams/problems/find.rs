@@ -73,12 +73,14 @@ pub(super) fn find_problems(
     found
 }
 
-/// Finds the streams whose messages are on only one of several machines, in a forest that schedules no backups.
+/// Finds the streams whose messages are on only one of several machines.
 fn single_copies(inventory: &StreamInventory, inputs: &StreamHealthInputs<'_>) -> Vec<ProblemSighting> {
     let Some(spec) = inputs.spec else { return Vec::new() };
     let node_count = inventory.stores.len() + inventory.unread_nodes.len();
     let is_remote = matches!(spec.provider, Some(MachineProviderKind::Hetzner | MachineProviderKind::Ssh));
-    if !is_remote || node_count < 2 || spec.backup_schedule().is_some() {
+    // With two nodes, a schedule is the only cure.
+    let is_cured = node_count < FAULT_TOLERANT_REPLICAS && spec.backup_schedule().is_some();
+    if !is_remote || node_count < 2 || is_cured {
         return Vec::new();
     }
 

@@ -44,25 +44,12 @@ impl Planner<'_> {
     /// to everyone.
     ///
     /// # Errors
-    /// Fails with `usage` if the operator's edit leaves a reachable source without its secret, or misspells that key.
+    /// Fails with `usage` if the operator's edit leaves a reachable source without its secret.
     pub(super) fn check_webhooks(&mut self) -> Result<(), CliError> {
         let before = &self.observed.document;
         let after = &self.target.document;
         let is_changed = before.engine_files != after.engine_files || before.spec.ports != after.spec.ports;
         let known = exposed_sources(before);
-
-        let known_mistakes = misspelt_secrets(before);
-        if self.target.edits_webhooks
-            && let Some((name, key)) =
-                misspelt_secrets(after).into_iter().find(|found| !known_mistakes.contains(found))
-        {
-            let message = format!(
-                "the source {name} in forest.yaml has the key {key}, which NimsForest ignores, so it would accept \
-                 unsigned requests; nothing was changed"
-            );
-            return Err(CliError::usage(sanitize::line(&message))
-                .with_next("rename the key to `secret`, or remove it"));
-        }
 
         for (name, weakness) in exposed_sources(after) {
             let is_new = self.target.edits_webhooks && known.get(&name) != Some(&weakness);
@@ -120,15 +107,6 @@ fn webhook_reach(document: &ForestDocument) -> WebhookReach {
         Some((_, address)) if !is_loopback(address.expose()) => WebhookReach::Networks,
         _ => WebhookReach::Nodes,
     }
-}
-
-/// Returns the name of each source that has a misspelt `secret`, with that key.
-fn misspelt_secrets(document: &ForestDocument) -> Vec<(String, String)> {
-    let config = document.engine_files.config().unwrap_or_default();
-    config
-        .sources()
-        .filter_map(|(name, source)| Some((name.to_owned(), source.misspelt_secret()?.to_owned())))
-        .collect()
 }
 
 /// Returns the sources that are too weak for those who can reach them, by name. NimsForest itself reports a file that cannot
@@ -241,7 +219,7 @@ mod tests {
 
     #[test]
     fn newly_misspelt_secret_is_refused_even_on_a_closed_port() {
-        for key in ["secrets", "secert", "Secret", "secret_key"] {
+        for key in ["secrets", "secert", "Secret", "secret_key", "webhook_secret"] {
             let misspelt = SIGNED.replace("secret", key);
             for port in [LIMITED, "port: 8081, from: []"] {
                 let count_from = |source: &str| {

@@ -9,8 +9,6 @@
 
 use std::collections::BTreeMap;
 
-use forest_basics::suggest::closest_match;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
 /// Starts every subject of `RIVER`.
@@ -45,8 +43,6 @@ pub struct ConfiguredSource {
     pub secret: Option<String>,
     #[serde(deserialize_with = "text")]
     publishes: String,
-    #[serde(flatten)]
-    other_keys: BTreeMap<String, IgnoredAny>,
 }
 
 /// A script that turns the events in `RIVER` into messages.
@@ -134,18 +130,6 @@ impl<'a> Component<'a> {
 }
 
 impl ConfiguredSource {
-    /// Returns the key that was probably meant as the `secret` which this webhook lacks.
-    #[must_use]
-    pub fn misspelt_secret(&self) -> Option<&str> {
-        if self.kind != "http_webhook" || self.secret.is_some() {
-            return None;
-        }
-        self.other_keys.keys().map(String::as_str).find(|key| {
-            let key = key.to_lowercase();
-            key.contains("secret") || closest_match(&key, ["secret"]).is_some()
-        })
-    }
-
     /// Returns the subject of its events in `RIVER`.
     #[must_use]
     pub fn subject(&self) -> String {

@@ -65,7 +65,10 @@ fn unknown_keys_of(prefix: &str, mapping: &Value, known: &[&'static str]) -> Vec
             continue;
         }
 
-        let nearest = closest_match(&key.to_lowercase(), known.iter().copied());
+        // A source whose secret has another name accepts unsigned requests.
+        let lowercase = key.to_lowercase();
+        let secret = known.iter().copied().find(|name| *name == "secret" && lowercase.contains(name));
+        let nearest = closest_match(&lowercase, known.iter().copied()).or(secret);
         let is_typing_error = nearest.is_some_and(|nearest| mapping.get(nearest).is_none());
         unknown.push(UnknownKey { path: format!("{prefix}{key}"), nearest, is_typing_error });
     }

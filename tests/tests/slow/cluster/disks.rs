@@ -89,7 +89,7 @@ fn disks_that_fill_in_turn_lose_no_acknowledged_message() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn half_full_disks_refuse_jobs_before_their_servers_stop() {
+fn half_full_disks_refuse_jobs_before_their_servers_stop_and_let_the_worker_drain_them() {
     let server = nats::server();
     let mut forest = TestForest::new(&server);
     let mut disks = Vec::new();
@@ -127,8 +127,6 @@ fn half_full_disks_refuse_jobs_before_their_servers_stop() {
 
     assert!(acknowledged > 400, "only {acknowledged} jobs were acknowledged");
     assert!(engines.iter().all(|pid| process::is_running(*pid)), "a server was stopped");
-    // Servers above their store limit elect no leader, so the worker needs a higher limit. Free space raises it.
-    disks.iter().for_each(SizeLimitedTmpfs::free);
     for _ in 0..acknowledged {
         let job = client.fetch_one("jobs", "worker");
         client.run(async |_| job.double_ack().await.unwrap());

@@ -4,6 +4,10 @@
 //! that other files take, so that publishers are refused before the disk is full. It rises while the server runs, but
 //! only a start can lower it.
 //!
+//! A server accepts the message that takes it past its limit, and then stands in no election. If all replicas of a queue
+//! do so, no worker can drain it. The default limit therefore follows what is stored: the store is still full, but has
+//! leaders. Each rise lets in only the messages that are in flight.
+//!
 //! A limit is never below what the server needs to recover its streams:
 //!
 //! - Up to at least 2.12.3, a server checks a stream's `max_bytes` against the limit when it recovers the stream (see
@@ -34,6 +38,8 @@ const MAX_DEFAULT_MEMORY_BYTES: u64 = 4 << 30;
 const MEMORY_DEMAND_STEP_BYTES: u64 = 16 << 20;
 /// Number of steps up to the limit in which the size of the file streams is reported.
 const STORED_BYTES_STEPS: u64 = 32;
+/// Share of the available space beyond which the default limit does not follow a full store.
+const HIGHEST_DEFAULT_FILE_LIMIT: StoreSizeLimit = StoreSizeLimit::Percent(90);
 /// Time that a server gets to refill its replicas of memory streams before a lower demand is believed.
 const MEMORY_REFILL_PERIOD: Duration = Duration::from_secs(600);
 /// A limit that follows the disk or the memory is outdated once it is off by more than this percentage. The reported
@@ -145,7 +151,7 @@ impl JetStreamStoreOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReportedJetStreamStore {
     pub options: JetStreamStoreOptions,
-    /// The size of its file streams. It is rounded, so that the report rarely changes.
+    /// The size of its file streams. Within the limit, it is rounded, so that the report rarely changes.
     stored_bytes: u64,
     /// The memory that its streams need. It is `None` without a meta leader, because a server that has just started
     /// does not know its streams yet.
@@ -167,7 +173,11 @@ impl ReportedJetStreamStore {
         let bytes = steps.saturating_mul(MEMORY_DEMAND_STEP_BYTES).min(max_memory);
         let file_step = (max_file / STORED_BYTES_STEPS).max(1);
         Some(Self {
-            stored_bytes: jsz.storage / file_step * file_step,
+            stored_bytes: if jsz.storage > max_file {
+                jsz.storage
+            } else {
+                jsz.storage / file_step * file_step
+            },
             options: JetStreamStoreOptions { sync: config.sync_policy()?, max_memory, max_file },
             memory_demand: if jsz.lacks_meta_leader() { None } else { Some(MemoryStreamDemand { bytes }) },
         })
@@ -193,7 +203,8 @@ impl ReportedJetStreamStore {
         let section = &configured_jetstream_section(settings);
         let next = self.wanted_options(settings, section)?;
         if self.options.changes_to(next, section).is_empty() {
-            return Ok(None);
+            let disk = store::file_system_space(&settings.engine.data_dir)?;
+            return Ok(self.with_limit_at_stored_bytes(section, disk));
         }
 
         let raised = JetStreamStoreOptions {
@@ -202,6 +213,22 @@ impl ReportedJetStreamStore {
             ..self.options
         };
         Ok(if raised.changes_to(next, section).is_empty() { Some(raised) } else { None })
+    }
+
+    /// Returns the options with which a server above its default limit takes part in elections again.
+    fn with_limit_at_stored_bytes(
+        self,
+        section: &JetStreamSection,
+        disk: FileSystemSpace,
+    ) -> Option<JetStreamStoreOptions> {
+        let highest = HIGHEST_DEFAULT_FILE_LIMIT.to_bytes(disk.free_bytes.saturating_add(self.stored_bytes));
+        if section.max_file_store.is_some()
+            || self.stored_bytes <= self.options.max_file
+            || self.stored_bytes > highest
+        {
+            return None;
+        }
+        Some(JetStreamStoreOptions { max_file: self.stored_bytes, ..self.options })
     }
 
     fn wanted_options(
@@ -292,6 +319,24 @@ mod tests {
                 .max_file
         };
         assert_eq!([limit(40, 0), limit(15, 25), limit(1, 20)], [30 * GIB, 30 * GIB, 20 * GIB]);
+    }
+
+    #[test]
+    fn default_limit_follows_a_store_that_has_passed_it_while_the_disk_has_room() {
+        let default = JetStreamSection::default();
+        let explicit = JetStreamSection { max_file_store: Some(StoreSizeLimit::Percent(75)), ..default };
+        let options = JetStreamStoreOptions::for_capacity(&default, GIB, empty_disk(40 * GIB), 0);
+        let raised = |section: &JetStreamSection, stored_bytes: u64| {
+            let disk = FileSystemSpace { total_bytes: 40 * GIB, free_bytes: 40 * GIB - stored_bytes };
+            let reported = ReportedJetStreamStore { options, stored_bytes, memory_demand: None };
+            reported.with_limit_at_stored_bytes(section, disk).map(|options| options.max_file)
+        };
+
+        assert_eq!(raised(&default, 30 * GIB + 1), Some(30 * GIB + 1));
+        assert_eq!(
+            [raised(&default, 30 * GIB), raised(&default, 37 * GIB), raised(&explicit, 31 * GIB)],
+            [None; 3]
+        );
     }
 
     #[test]

@@ -64,6 +64,7 @@ pub use plan::{DataEffectKind, DataSafetyPlan, PlannedDataEffect, ServerOperatio
 pub(crate) use problems::counts;
 pub use problems::{
     RemedyFacts, StreamHealthInputs, StreamHealthReport, StreamProblem, StreamProblemTracker,
+    single_copy_streams,
 };
 pub use restart::{CatchUpScope, ReplicaCatchUpTracker};
 pub use succession::{LeaderCandidate, LeaderRefusal, choose_leader};

@@ -21,6 +21,7 @@ use self::find::{failed_nodes, find_problems};
 use self::sighting::{ProblemKey, ProblemSighting, STREAM_GRACE_PERIOD};
 use super::{InventoryCompleteness, ReplicaState, ReplicationState, StreamInventory};
 
+pub use find::single_copy_streams;
 pub use inputs::StreamHealthInputs;
 pub use report::{RemedyFacts, StreamHealthReport, StreamProblem};
 

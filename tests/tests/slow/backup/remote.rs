@@ -150,3 +150,30 @@ fn operator_who_is_not_root_can_use_the_scheduled_backups_on_a_directory_share()
     run(&format!("backup delete grove {}", backups[1]["id"].as_str().unwrap()));
     assert_eq!(run("backup restore grove --from latest --overwrite")["details"]["streams"][0]["messages"], 1);
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn stream_with_one_replica_is_reported_and_backed_up_long_before_the_schedule_is_due() {
+    let machines = machines_with_share(3);
+    let run = |line: &str| run_morpheus(&machines, &format!("{line} --json --yes")).json();
+    let spec = "name: grove\nmachines: [root@m1, root@m2, root@m3]\nbackup: { every: 1d, keep: 1 }";
+    fs::write(machines.path("spec.yaml"), spec).unwrap();
+    run_plant(&machines, "apply -f spec.yaml --yes").assert_exit_code(0);
+    let list = || run("backup list grove")["backups"].take();
+    let daily = wait_for_value("the daily backup exists", list, |backups| backups[0].is_object())[0].take();
+
+    machines.network.in_namespace(2, || add_large_messages(&connect(), "single", 1, 1));
+
+    let backups = wait_for_value("the message is backed up", list, |backups| backups[0]["messages"] == 1);
+    assert_eq!(backups[1], daily);
+    let findings = run("doctor grove")["findings"].to_string();
+    assert!(findings.contains("stream_single_copy") && findings.contains("--replicas 3"), "{findings}");
+
+    let plan = run("backup restore grove --from latest --overwrite --dry-run").to_string();
+    assert!(
+        plan.contains(daily["id"].as_str().unwrap()) && plan.contains("newer copies of single"),
+        "{plan}"
+    );
+    let restored = run("backup restore grove --from latest --stream single --overwrite");
+    assert_eq!(restored["details"]["streams"][0]["messages"], 1, "{restored:#}");
+}

@@ -9,7 +9,7 @@ use super::sighting::ProblemSighting;
 use super::{RemedyFacts, StreamHealthInputs, backlogs, counts, limits, origins};
 use crate::nats::account::qualify;
 use crate::nats::monitor::StorageType;
-use crate::spec::MachineProviderKind;
+use crate::spec::{ForestSpec, MachineProviderKind};
 use crate::streams::{
     BUILT_IN_SUBJECTS, DECOMPOSER, DataAvailability, HUMUS, InventoryCompleteness, InventoryConsumer,
     InventoryReplica, InventoryStream, MQTT_RETAINED_STREAM, NIMSFOREST_STREAMS, NodeStoreUsage, RIVER,
@@ -73,24 +73,21 @@ pub(super) fn find_problems(
     found
 }
 
-/// Finds the streams whose messages are on only one of several machines.
-fn single_copies(inventory: &StreamInventory, inputs: &StreamHealthInputs<'_>) -> Vec<ProblemSighting> {
-    let Some(spec) = inputs.spec else { return Vec::new() };
+/// Returns the streams whose messages are on only one of several machines, although `spec` does not ask for that.
+#[must_use]
+pub fn single_copy_streams(inventory: &StreamInventory, spec: &ForestSpec) -> Vec<String> {
     let node_count = inventory.stores.len() + inventory.unread_nodes.len();
     let is_remote = matches!(spec.provider, Some(MachineProviderKind::Hetzner | MachineProviderKind::Ssh));
-    // With two nodes, a schedule is the only cure.
-    let is_cured = node_count < FAULT_TOLERANT_REPLICAS && spec.backup_schedule().is_some();
-    if !is_remote || node_count < 2 || is_cured {
+    if !is_remote || node_count < 2 {
         return Vec::new();
     }
 
-    let missing_nodes = FAULT_TOLERANT_REPLICAS.saturating_sub(node_count);
     let deliberate = spec.declared_streams().filter(|declared| declared.spec.has_single_replica());
     let deliberate: BTreeSet<_> = deliberate.map(|declared| declared.stream_name()).collect();
 
     let mut found = Vec::new();
     for stream in &inventory.streams {
-        let is_scaled_by_agents = missing_nodes == 0
+        let is_scaled_by_agents = node_count >= FAULT_TOLERANT_REPLICAS
             && (is_mqtt_stream(&stream.name) || NIMSFOREST_STREAMS.contains(&stream.name.as_str()));
         let has_own_messages = stream.contents.is_some_and(|contents| contents.messages > 0)
             && stream.settings.as_ref().is_some_and(|settings| settings.mirror.is_none());
@@ -101,11 +98,26 @@ fn single_copies(inventory: &StreamInventory, inputs: &StreamHealthInputs<'_>) -
             && stream.name != crate::streams::HISTORY_STREAM
             && !deliberate.contains(&stream.name)
         {
-            let mut sighting =
-                ProblemSighting::new(Reason::StreamSingleCopy, stream.name.clone(), Vec::new());
-            sighting.facts.missing_nodes = missing_nodes;
-            found.push(sighting);
+            found.push(stream.name.clone());
         }
+    }
+    found
+}
+
+fn single_copies(inventory: &StreamInventory, inputs: &StreamHealthInputs<'_>) -> Vec<ProblemSighting> {
+    let Some(spec) = inputs.spec else { return Vec::new() };
+    let node_count = inventory.stores.len() + inventory.unread_nodes.len();
+    let missing_nodes = FAULT_TOLERANT_REPLICAS.saturating_sub(node_count);
+    // With two nodes, a schedule is the only cure.
+    if missing_nodes > 0 && spec.backup_schedule().is_some() {
+        return Vec::new();
+    }
+
+    let mut found = Vec::new();
+    for name in single_copy_streams(inventory, spec) {
+        let mut sighting = ProblemSighting::new(Reason::StreamSingleCopy, name, Vec::new());
+        sighting.facts.missing_nodes = missing_nodes;
+        found.push(sighting);
     }
     found
 }

@@ -30,7 +30,7 @@ use crate::error::CliError;
 use crate::execute::acknowledge::acknowledge_losses;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
-use crate::observe::backup::find_backup_problems;
+use crate::observe::backup::{BackupReview, review_backups};
 use crate::observe::logs::stream_redacted_logs;
 use crate::observe::root_ca::rotation_note;
 use crate::transport::logs::{LogLine, LogQuery};
@@ -91,14 +91,12 @@ impl DoctorArgs {
             check_client_urls(provider.http(), share, id, &examination.probes, examination.streams.as_ref())
                 .await;
         examination.other_problems = urls.findings;
-        let mut backups = Vec::new();
-        match find_backup_problems(share, id) {
-            Ok(problems) => examination.other_problems.extend(problems),
-            Err(error) => backups.push(format!(
-                "the state of the backups is unknown: {}",
-                crate::sanitize::line(&error.message)
-            )),
-        }
+        let backups = review_backups(share, id).unwrap_or_else(|error| {
+            let note =
+                format!("the state of the backups is unknown: {}", crate::sanitize::line(&error.message));
+            BackupReview { problems: Vec::new(), notes: vec![note] }
+        });
+        examination.other_problems.extend(backups.problems);
         let firewall = Vec::from_iter(examination.review_firewall().await);
         let mut dns = examination.review_dns().await;
         dns.extend(examination.review_load_balancer().await);
@@ -115,7 +113,7 @@ impl DoctorArgs {
         let notes = [
             examination.notes(),
             urls.notes,
-            backups,
+            backups.notes,
             firewall,
             dns,
             logins,

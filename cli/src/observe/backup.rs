@@ -386,30 +386,40 @@ pub(crate) fn load_trust(
     Ok(trust)
 }
 
+/// The findings of `doctor` about a forest's backups.
+#[derive(Debug, Default)]
+pub(crate) struct BackupReview {
+    pub(crate) problems: Vec<Problem>,
+    /// Notes on the streams that only an older backup still has.
+    pub(crate) notes: Vec<String>,
+}
+
 /// Reports damage to the recent backups of `forest`, and another forest that writes to them.
 ///
 /// # Errors
 /// Fails if the backups cannot be listed.
-pub(crate) fn find_backup_problems(
-    share: &RegistryClient,
-    forest: &ForestId,
-) -> Result<Vec<Problem>, CliError> {
+pub(crate) fn review_backups(share: &RegistryClient, forest: &ForestId) -> Result<BackupReview, CliError> {
     // The diagnosis reports a document that cannot be read.
     let document = share.documents().read_signed(forest).ok().filter(|document| document.open_key.is_none());
-    let Some(document) = document else { return Ok(Vec::new()) };
+    let Some(document) = document else { return Ok(BackupReview::default()) };
     let BackupLocation { repository, bucket, .. } = BackupLocation::target(share, forest)?;
     if bucket.is_none() && share.storage.is_built_in() {
-        return Ok(Vec::new());
+        return Ok(BackupReview::default());
     }
     let ids = repository.ids()?;
     if ids.is_empty() {
-        return Ok(Vec::new());
+        return Ok(BackupReview::default());
     }
-    let trust = share.own_copies.backup_trust(&document)?;
+    let mut trust = share.own_copies.backup_trust(&document)?;
 
     let mut problems = Vec::from_iter(find_damage(&repository, &ids, &trust));
     problems.extend(find_second_writer(&repository, &ids, &document, &trust));
-    Ok(problems)
+
+    let catalog = repository.read_catalog(&mut trust, None, &|_| {})?;
+    let newest = catalog.backups.iter().find(|backup| !backup.summary.filtered);
+    let notes =
+        newest.map(|backup| describe_missing_streams(&catalog, &backup.summary.id)).unwrap_or_default();
+    Ok(BackupReview { problems, notes })
 }
 
 /// Names each earlier backup that has the last copy of streams which no longer existed at the time of backup `id`.

@@ -227,3 +227,26 @@ fn restore_into_a_new_forest_checks_its_limits_and_supersedes_its_empty_schedule
     cli.run_ok(&restore);
     assert_eq!(latest()["messages"], 10);
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn last_backup_of_a_deleted_stream_stays_until_it_is_deleted() {
+    let (cli, client) = plant("name: grove\nbackup: { every: 2s, keep: 1 }");
+    add_message(&client, "orders", 1, "only");
+    let list = || listed_backups(&cli);
+    wait_for_value("the message is backed up", list, |all| all.first().is_some_and(|it| it["messages"] == 1));
+
+    client.request("STREAM.DELETE.orders", &Value::Null);
+    for _ in 0..4 {
+        let newest = list().remove(0);
+        wait_for_value("another backup is taken", list, |all| all[0] != newest);
+    }
+
+    let last =
+        list().into_iter().find(|backup| backup["messages"] == 1).expect("the message is in no backup");
+    let id = last["id"].as_str().unwrap();
+    let notes = || cli.run(&["doctor", "grove"]).1["notes"].to_string();
+    assert!(notes().contains("orders no longer existed") && notes().contains(id), "{}", notes());
+    cli.run_ok(&["backup", "delete", "grove", id]);
+    assert!(!notes().contains("no longer existed"));
+}

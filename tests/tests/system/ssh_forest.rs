@@ -3,6 +3,7 @@
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::executables::development_binary;
 use forest_tests::nats;
+use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::wait_for_value;
 use serde_json::json;
 
@@ -20,6 +21,7 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
     dry_run.arg("--engine-binary").arg(nats::oldest_supported());
     let plan = run_command(&mut dry_run).assert_exit_code(0);
     assert!(plan.stderr.contains("is an unoptimized build"), "{plan:?}");
+    assert_unsafe_data_directories_are_refused(&machines);
 
     let planted = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")
         .assert_exit_code(0)
@@ -55,4 +57,19 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
     let remains = |part: &str| registry[part].get("grove").is_some();
     assert!(!remains("forests") && !remains("nodes"), "{registry:#}");
     let _ = run_morpheus(&machines, "teardown grove --yes --json").assert_exit_code(3);
+}
+
+fn assert_unsafe_data_directories_are_refused(machines: &SimulatedSshMachines) {
+    const SHARED: &str = "/opt/data";
+    machines.run(1, &format!("mkdir {SHARED} && touch {SHARED}/app.db")).assert_exit_code(0);
+    let plan = |dir: &str| run_plant(machines, &format!("plant ssh root@m1,data_dir={dir} --name grove --dry-run --json"));
+
+    for dir in [SHARED, "/", "/var/lib", "/tmp/nats", "/dev/shm/nats"] {
+        let output = plan(dir);
+        assert_eq!(output.json()["error"]["reason"], "data_dir", "{dir}: {output:?}");
+    }
+
+    assert!(plan(SHARED).stdout.contains(&format!("data_dir={SHARED}/nats")));
+    plan(&format!("{SHARED}/nats")).assert_exit_code(0);
+    machines.run(1, &format!("rm -r {SHARED}")).assert_exit_code(0);
 }

@@ -94,8 +94,11 @@ impl SimulatedSshMachines {
     /// Panics without root, iproute2 or openssh-server.
     #[must_use]
     pub fn new(count: usize) -> Self {
-        let home =
-            tempfile::Builder::new().prefix("cli.").tempdir().expect("failed to create a home directory");
+        // It holds the machines' disks. /tmp may be in memory, where morpheus accepts no store.
+        let home = tempfile::Builder::new()
+            .prefix("cli.")
+            .tempdir_in("/var/tmp")
+            .expect("failed to create a home directory");
         let network = SimulatedHostsBridgeNetwork::new(count + 1)
             .expect("failed to create the test network, which needs root and iproute2");
         let mut fixture = Self { machines: Vec::new(), has_config: true, home, network };

@@ -62,7 +62,9 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
 fn assert_unsafe_data_directories_are_refused(machines: &SimulatedSshMachines) {
     const SHARED: &str = "/opt/data";
     machines.run(1, &format!("mkdir {SHARED} && touch {SHARED}/app.db")).assert_exit_code(0);
-    let plan = |dir: &str| run_plant(machines, &format!("plant ssh root@m1,data_dir={dir} --name grove --dry-run --json"));
+    let plan = |dir: &str| {
+        run_plant(machines, &format!("plant ssh root@m1,data_dir={dir} --name grove --dry-run --json"))
+    };
 
     for dir in [SHARED, "/", "/var/lib", "/tmp/nats", "/dev/shm/nats"] {
         let output = plan(dir);

@@ -233,7 +233,9 @@ impl<'a> Change<'a> {
 
         let mut plan = plan::plan(&self.target, &self.observed)?;
         plan.check_size()?;
-        removed_logins::require_storage(&self.observed.document, &plan.document, self.executor.cx.env)?;
+        if !self.executor.options.safety.dry_run {
+            removed_logins::require_storage(&self.observed.document, &plan.document, self.executor.cx.env)?;
+        }
         if let Some(Ok(compared)) = &self.observed.declarations {
             require_no_refusals(&self.executor, &compared.refusals, "nothing was changed")?;
         }

@@ -11,8 +11,11 @@ use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
 
+/// The directory of the files, relative to the state directory.
+const DIR: &str = "removed-logins";
+
 fn file_path(forest: &ForestId, env: &EnvironmentVariables) -> Option<PathBuf> {
-    Some(env.state_dir().ok()?.join("removed-logins").join(forest.as_str()))
+    Some(env.state_dir().ok()?.join(DIR).join(forest.as_str()))
 }
 
 /// Follows `document`, which must be verified and the newest that this machine knows. An open one could be anyone's.
@@ -27,18 +30,36 @@ pub(super) fn remember(document: &ForestDocument, env: &EnvironmentVariables) ->
     atomic_file::replace_in_private_dir(&path, &Vec::from_iter(known).join("\n"))
 }
 
-/// Fails if the change from `before` to `after` takes a login away, and this machine has no place to remember that.
+/// Fails if the change from `before` to `after` takes a login away, and this machine cannot remember that. It writes a
+/// file to find out, so a dry run must not call it.
 pub(crate) fn require_storage(
     before: &ForestDocument,
     after: &ForestDocument,
     env: &EnvironmentVariables,
 ) -> Result<(), CliError> {
-    let Err(error) = env.state_dir() else { return Ok(()) };
     let remaining = after.clients().users;
     if before.clients().users.iter().all(|user| remaining.contains(user)) {
         return Ok(());
     }
-    Err(error.context("a restore could bring back the login that this command changes"))
+    check_storage(after, env).map_err(|error| {
+        error
+            .context("a restore could bring back the login that this command changes")
+            .or_next("make that path usable, or set XDG_STATE_HOME to a writable directory")
+    })
+}
+
+/// Tries what [`remember`] will do with `document`. It writes another file, because a concurrent command may be
+/// updating the real one.
+fn check_storage(document: &ForestDocument, env: &EnvironmentVariables) -> Result<(), CliError> {
+    let probe = env.state_dir()?.join(DIR).join(".probe");
+    if document.open_key.is_some() {
+        return Ok(());
+    }
+
+    read(&document.forest, env)?;
+    // An empty file would fit on a full disk.
+    atomic_file::replace_in_private_dir(&probe, "probe")?;
+    atomic_file::remove_file_if_exists(&probe)
 }
 
 /// Returns the remembered fingerprints of the forests called `forest`.
@@ -56,19 +77,51 @@ mod tests {
     use super::*;
     use crate::plan::tests::model::{ModelForest, spec};
 
-    #[test]
-    fn login_is_not_removed_on_a_machine_that_could_not_remember_it() {
-        let without_user = ModelForest::of(1).observe().document;
+    /// Returns a document before and after the removal of a user.
+    fn removal() -> (ForestDocument, ForestDocument) {
+        let mut without_user = ModelForest::of(1).observe().document;
+        without_user.open_key = None;
         let mut with_user = without_user.clone();
         with_user.set_spec(spec("users: { intern: { password: '${INTERN}' } }"));
+        (with_user, without_user)
+    }
+
+    #[test]
+    fn login_is_not_removed_on_a_machine_that_could_not_remember_it() {
+        let (with_user, without_user) = removal();
         let homeless = EnvironmentVariables::from([("USER", "ci")]);
 
         let error = require_storage(&with_user, &without_user, &homeless).unwrap_err();
 
         assert_eq!(error.reason, Reason::LocalState);
         require_storage(&with_user, &with_user, &homeless).unwrap();
-        require_storage(&with_user, &without_user, &EnvironmentVariables::from([("HOME", "/home/ci")]))
-            .unwrap();
+    }
+
+    #[test]
+    fn login_is_not_removed_if_something_is_in_the_way_of_its_record() {
+        let (with_user, without_user) = removal();
+        let below_record = format!("morpheus/{DIR}/{}/file", with_user.forest);
+        for obstacle in ["morpheus", "morpheus/removed-logins", below_record.as_str()] {
+            let state = tempfile::tempdir().unwrap();
+            atomic_file::replace_in_private_dir(&state.path().join(obstacle), "").unwrap();
+            let env = EnvironmentVariables::from([("XDG_STATE_HOME", state.path().to_str().unwrap())]);
+
+            let error = require_storage(&with_user, &without_user, &env).unwrap_err();
+
+            assert_eq!(error.reason, Reason::LocalState, "{obstacle}");
+            require_storage(&with_user, &with_user, &env).unwrap();
+        }
+    }
+
+    #[test]
+    fn check_of_a_usable_state_directory_leaves_no_file() {
+        let (with_user, without_user) = removal();
+        let state = tempfile::tempdir().unwrap();
+        let env = EnvironmentVariables::from([("XDG_STATE_HOME", state.path().to_str().unwrap())]);
+
+        require_storage(&with_user, &without_user, &env).unwrap();
+
+        assert_eq!(env.state_dir().unwrap().join(DIR).read_dir().unwrap().count(), 0);
     }
 
     #[test]

@@ -17,9 +17,14 @@ use crate::share::registry_client::RegistryClient;
 /// Limits the delay of a repair for a stream that has never been backed up.
 const MAX_SEARCHED_BACKUPS: usize = 50;
 
-/// The last backup from before a loss, by stream.
+/// What the backups have of the lost streams.
 #[derive(Debug, Default)]
-pub(crate) struct LostStreamBackups(BTreeMap<String, StreamCopy>);
+pub(crate) struct LostStreamBackups {
+    /// The last backup from before the loss, by stream.
+    copies: BTreeMap<String, StreamCopy>,
+    /// The reason why the backups could not be searched.
+    failure: Option<String>,
+}
 
 /// One stream in one backup.
 #[derive(Debug)]
@@ -40,7 +45,7 @@ impl StreamCopy {
 
 impl LostStreamBackups {
     /// Searches the forest's share or bucket for `streams`, for a command that began at `began_at` with `document`.
-    /// It finds nothing if the backups cannot be read, because that must not prevent a repair.
+    /// If the backups cannot be read, the result says so. That is no error, because it must not prevent a repair.
     pub(crate) fn find(
         share: &RegistryClient,
         document: &ForestDocument,
@@ -54,10 +59,11 @@ impl LostStreamBackups {
         // An interrupted command may have emptied the streams already.
         let interrupted = document.unfinished_operations().filter(|record| record.accepts_data_loss);
         let lost_at = interrupted.map(|record| record.started_at).fold(began_at, Timestamp::min);
-        Self::search(share, document, streams, lost_at).unwrap_or_else(|error| {
-            tracing::info!(%error, "failed to search the backups for the lost streams");
-            Self::default()
-        })
+        Self::search(share, document, streams, lost_at).unwrap_or_else(|error| Self::unknown(&error))
+    }
+
+    fn unknown(cause: &CliError) -> Self {
+        Self { copies: BTreeMap::new(), failure: Some(sanitize::line(&cause.message)) }
     }
 
     fn search(
@@ -66,7 +72,11 @@ impl LostStreamBackups {
         mut streams: BTreeSet<String>,
         lost_at: Timestamp,
     ) -> Result<Self, CliError> {
-        let repository = BackupLocation::target(share, &document.forest)?.repository;
+        let BackupLocation { repository, bucket, .. } = BackupLocation::target(share, &document.forest)?;
+        // A built-in share holds no backups.
+        if bucket.is_none() && share.storage.is_built_in() {
+            return Ok(Self::default());
+        }
         let trust = share.own_copies.backup_trust(document)?;
 
         let mut found = BTreeMap::new();
@@ -97,26 +107,35 @@ impl LostStreamBackups {
                 }
             }
         }
-        Ok(Self(found))
+        Ok(Self { copies: found, failure: None })
     }
 
+    /// Returns whether there is nothing to report.
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.copies.is_empty() && self.failure.is_none()
     }
 
     /// Forgets the streams that still have their messages. A plan also lists possible and partial losses, after which a
     /// restore would roll a working stream back.
     pub(crate) fn retain_emptied(&mut self, inventory: &StreamInventory) {
-        self.0.retain(|name, copy| inventory.stream(name).is_none_or(|live| copy.is_lost_from(live)));
+        self.copies.retain(|name, copy| inventory.stream(name).is_none_or(|live| copy.is_lost_from(live)));
     }
 
     /// Returns a sentence for each backup, for the plan that announces the loss.
     pub(crate) fn describe(&self) -> Vec<String> {
+        if let Some(cause) = &self.failure {
+            return vec![describe_failure(cause)];
+        }
         self.by_backup().iter().map(|(backup, streams)| describe_copy(backup, streams)).collect()
     }
 
     /// Returns a sentence for each backup, with the command that restores its streams into `forest`.
     pub(crate) fn advise(&self, forest: &str) -> Vec<String> {
+        if let Some(cause) = &self.failure {
+            let failure = describe_failure(cause);
+            return vec![format!("{failure}; once they can be read, see `morpheus backup list {forest}`")];
+        }
+
         let mut sentences = Vec::new();
         for (backup, streams) in self.by_backup() {
             let mut words = vec![format!("morpheus backup restore {forest} --from {backup} --overwrite")];
@@ -129,13 +148,34 @@ impl LostStreamBackups {
 
     fn by_backup(&self) -> BTreeMap<&BackupId, Vec<String>> {
         let mut streams = BTreeMap::<_, Vec<_>>::new();
-        for (name, copy) in &self.0 {
+        for (name, copy) in &self.copies {
             streams.entry(&copy.backup).or_default().push(sanitize::line(name));
         }
         streams
     }
 }
 
+fn describe_failure(cause: &str) -> String {
+    format!("it is unknown whether the backups have any lost stream, because they cannot be read: {cause}")
+}
+
 fn describe_copy(backup: &BackupId, streams: &[String]) -> String {
     format!("backup {backup} has the last copy of {}", format_name_list(streams))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_backups_are_reported_with_their_cause() {
+        let mut backups = LostStreamBackups::unknown(&CliError::usage("the bucket denies access"));
+
+        backups.retain_emptied(&StreamInventory::default());
+
+        assert!(!backups.is_empty());
+        for sentences in [backups.describe(), backups.advise("grove")] {
+            assert!(sentences.concat().contains("cannot be read: the bucket denies access"), "{sentences:?}");
+        }
+    }
 }

@@ -185,25 +185,47 @@ async fn check_accounts(executor: &Executor<'_>, target: &ForestDocument) -> Res
 }
 
 /// Fails if a failed gate would stop `roll`. Returns a warning instead if that node's own turn may heal it, or an
-/// earlier operation, unless `roll` is the first.
+/// earlier operation, unless `roll` is the first. A silent node gets a warning too, because a dead one must not block a
+/// repair or an upgrade.
 async fn check_gates(
     executor: &Executor<'_>,
     roll: &RollingChange,
     is_first: bool,
 ) -> Result<Option<String>, CliError> {
-    let reports = executor.forest.health_reports().await.into_iter().flatten();
-    let failed = reports.filter(|report| report.gate == Some(GateState::Failed));
-    let failed: Vec<_> = failed.map(|report| report.node_id).collect();
     if roll.is_rollback || roll.restarted.is_empty() {
         return Ok(None);
     }
-    let Some(node) = failed.first() else { return Ok(None) };
+
+    let mut failed = Vec::new();
+    let mut silent = Vec::new();
+    for (target, report) in executor.forest.nodes.targets.iter().zip(executor.forest.health_reports().await) {
+        match report {
+            Ok(report) if report.gate == Some(GateState::Failed) => failed.push(report.node_id),
+            // An earlier operation may start or remove the node.
+            Err(_) if is_first => silent.push(target.node.clone()),
+            Ok(_) | Err(_) => {}
+        }
+    }
+    let Some(node) = failed.first() else { return Ok(unknown_gates_warning(&silent, &roll.restarted)) };
 
     let forest = &executor.document.forest;
     let message = format!("{node} has damaged replicas, so only it may restart");
     let error = CliError::new(Reason::GateFailed, message).or_next(format!("run `morpheus doctor {forest}`"));
     let may_heal = !is_first || failed.iter().any(|node| roll.nodes.contains(node));
     if may_heal { Ok(Some(error.to_string())) } else { Err(error) }
+}
+
+/// Returns a warning about the `silent` nodes whose gates could stop the restart of another node.
+fn unknown_gates_warning(silent: &[NodeId], restarted: &[NodeId]) -> Option<String> {
+    let affects_others = |node: &&NodeId| restarted.iter().any(|other| other != *node);
+    let names: Vec<_> = silent.iter().filter(affects_others).map(NodeId::as_str).collect();
+    if names.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "it is unknown whether an earlier change has damaged replicas on {}, where no agent responds",
+        names.join(", ")
+    ))
 }
 
 /// Checks that each node can be commanded, and that its own nats-server and agent.yaml accept new options.
@@ -355,5 +377,20 @@ fn describe_machines(quote: &MachineQuote, summary: &mut PlanSummary) {
         if let Some((_, place)) = places.iter().find(|(node, _)| node.as_str() == change.subject) {
             change.detail.clone_from(place);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gate_of_a_silent_node_is_reported_as_unknown_if_another_node_restarts() {
+        let nodes: [NodeId; 2] = ["grove-node-1", "grove-node-2"].map(|name| name.parse().unwrap());
+        let (first, second) = nodes.split_at(1);
+
+        assert!(unknown_gates_warning(first, second).unwrap().contains("grove-node-1"));
+        assert_eq!(unknown_gates_warning(first, first), None);
+        assert_eq!(unknown_gates_warning(&[], second), None);
     }
 }

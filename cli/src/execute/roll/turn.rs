@@ -103,7 +103,8 @@ impl<'a> NodeTurn<'a> {
     }
 
     /// Checks the gates of the other nodes, because an earlier turn, of this command or of another, may not have been
-    /// checked or may have failed.
+    /// checked or may have failed. A gate that stays unknown does not stop the turn, because a dead node must not block a
+    /// repair or an upgrade.
     async fn check_other_gates(
         &self,
         executor: &Executor<'_>,
@@ -116,10 +117,25 @@ impl<'a> NodeTurn<'a> {
 
         let forest = &executor.forest;
         for (other, report) in forest.nodes.targets.iter().zip(forest.health_reports().await) {
-            if other.node != *self.node() && report.is_ok_and(|report| report.gate.is_some()) {
-                let request = rpc::CheckGate { wait: executor.restart_timeout() };
-                forest.call(&other.node, request, progress).await?;
+            let may_have_gate = match &report {
+                Ok(report) => report.gate.is_some(),
+                // A node whose server still has a route is alive, and may answer a command.
+                Err(_) => self.before.as_ref().is_some_and(|before| has_route(before, &other.node)),
+            };
+            if other.node == *self.node() || !may_have_gate {
+                continue;
             }
+
+            let request = rpc::CheckGate { wait: executor.restart_timeout() };
+            let Err(error) = forest.call(&other.node, request, progress).await else { continue };
+            if report.is_ok() || matches!(error.reason, Reason::GateFailed | Reason::ReplicasBehind) {
+                return Err(error);
+            }
+            executor.cx.ui.print_warning(&format!(
+                "it is unknown whether an earlier change has damaged replicas on {}: {}",
+                other.node,
+                sanitize::line(&error.message)
+            ));
         }
         Ok(())
     }

@@ -413,7 +413,7 @@ impl EvacuationAttempt {
         if self.emptied_at.get_or_insert_with(Instant::now).elapsed() >= RELEASE_TIMEOUT {
             return false;
         }
-        let Ok(monitor) = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT) else { return false };
+        let Ok(monitor) = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT) else { return true };
         !monitor.jsz(settings.listen.monitor).await.is_ok_and(|jsz| jsz.streams == 0)
     }
 

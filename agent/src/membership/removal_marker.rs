@@ -1,7 +1,8 @@
 //! Removal marker: records in `state_dir` that the node was removed on purpose, so that the agent knows this after a
 //! reboot even if the share is unavailable. A removed node also deletes its copies of the forest's credentials.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -48,15 +49,14 @@ const SERVER_FILE_PREFIXES: [&str; 4] = ["nats-server.conf", "witness.conf", "in
 /// configurations and certificates. Its copy of the signed document is sealed.
 ///
 /// # Errors
-/// Fails with `state_dir` if a file cannot be deleted.
+/// Fails with `state_dir` if the files cannot be listed or deleted.
 pub fn delete_credentials(settings: &AgentSettings) -> Result<(), Fault> {
     let holds_secrets = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         SERVER_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
     };
-    let runtime_files = std::fs::read_dir(&settings.runtime_dir).into_iter().flatten().flatten();
-    let paths = runtime_files
-        .map(|entry| entry.path())
+    let paths = list_directory(&settings.runtime_dir)?
+        .into_iter()
         .filter(holds_secrets)
         .chain([StateFileKind::EngineFiles.path(settings)]);
 
@@ -68,10 +68,33 @@ pub fn delete_credentials(settings: &AgentSettings) -> Result<(), Fault> {
     Ok(())
 }
 
+/// Returns the paths of the entries in `dir`. A missing directory has none.
+fn list_directory(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
+    let list = || -> io::Result<Vec<PathBuf>> { dir.read_dir()?.map(|entry| Ok(entry?.path())).collect() };
+    let paths = if_exists(list())
+        .map_err(|err| Fault::new(Reason::StateDir, format!("failed to list {}: {err}", dir.display())))?;
+    Ok(paths.unwrap_or_default())
+}
+
 /// Returns the fault that a removed node reports.
 pub fn removed_fault(settings: &AgentSettings, removed_at: &str) -> Fault {
     let AgentSettings { node, forest, .. } = settings;
     let message =
         format!("{node} was removed from forest {forest} at {removed_at}, so its engine is stopped");
     Fault::new(Reason::Removed, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_directory_is_empty_but_an_unreadable_one_is_a_fault() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("run");
+        assert_eq!(list_directory(&path), Ok(Vec::new()));
+
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert_eq!(list_directory(&path).unwrap_err().reason, Reason::StateDir);
+    }
 }

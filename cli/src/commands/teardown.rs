@@ -187,7 +187,8 @@ impl KeptForRestore {
     fn prepare(provider: &Provider, record: &ForestRecord, cx: &CliCommandContext<'_>) -> Self {
         let id = &record.id;
         let backups = provider.registry_client().storage.backups(id);
-        let has_backups = backups.ids().is_ok_and(|ids| !ids.is_empty());
+        let ids = backups.ids();
+        let has_backups = ids.as_ref().is_ok_and(|ids| !ids.is_empty());
         // The bucket is not asked, because a teardown must not wait for it.
         let document = provider.registry_client().documents().read_signed(id).ok();
         let bucket = document.and_then(|document| document.spec.backup?.to);
@@ -198,7 +199,8 @@ impl KeptForRestore {
         let has_user_keys = keyring.is_some_and(|keyring| !keyring.users().is_empty());
 
         // The backups of a remote forest may be in any directory, and its binaries may be nowhere else.
-        let may_be_recreated = has_backups || bucket.is_some() || !provider.is_local();
+        // Backups that cannot be listed may need them too.
+        let may_be_recreated = has_backups || ids.is_err() || bucket.is_some() || !provider.is_local();
         let binaries = if may_be_recreated { provider.cache_nimsforest(record) } else { Vec::new() };
 
         let backups = if has_backups { Some(backups.display_path("")) } else { None };

@@ -189,8 +189,19 @@ async fn complete_interest_replicas(
 ) -> Result<(), CliError> {
     let Executor { forest, cx, .. } = executor;
 
-    // The wait for the replicas has already reported streams that cannot be read.
-    let Ok(inventory) = executor.read_streams().await else { return Ok(()) };
+    let inventory = match executor.read_streams().await {
+        Ok(inventory) => inventory,
+        // The nodes have been repaired all the same.
+        Err(error) => {
+            cx.ui.print_warning(&format!(
+                "the replicas of interest streams were not compared, because the streams cannot be read: {}; run \
+                 `morpheus stream verify {}`",
+                crate::sanitize::line(&error.message),
+                forest.record.id
+            ));
+            return Ok(());
+        }
+    };
     let names =
         inventory.streams_that_may_have_skipped(|group| group.availability == DataAvailability::Available);
     if names.is_empty() {

@@ -68,6 +68,12 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
         summary.add(ChangeAction::Remove, id.to_string(), "this backup will be permanently deleted");
     }
     summary.notes.push(format!("that leaves {remaining} in {path}"));
+    if document.as_ref().is_some_and(ForestDocument::is_sealed) {
+        summary.warnings.push(format!(
+            "it is unknown whether an unfinished restore needs these backups, because this machine has no operator \
+             key of forest {forest}"
+        ));
+    }
     let mut report = ChangeReport::propose(forest, summary, args.dry_run, cx.ui);
     if !report.is_approved() {
         return Ok(report.into_result());

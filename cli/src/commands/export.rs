@@ -1,6 +1,7 @@
 //! `morpheus export`: prints the spec of a forest, in the form that `morpheus apply` reads.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, value_parser};
@@ -130,7 +131,12 @@ fn name_operators(
 /// Writes the text of the `spec` and the `files` to `dir`, and returns the output for people.
 fn write_export(dir: &Path, forest: &str, spec: &str, files: &EngineFiles) -> Result<String, CliError> {
     // The directory of an earlier export may hold edits that have not been applied.
-    if dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+    let has_entries = match dir.read_dir() {
+        Ok(mut entries) => entries.next().is_some(),
+        Err(err) if err.kind() == ErrorKind::NotFound => false,
+        Err(err) => return Err(CliError::local_io("list", dir, &err)),
+    };
+    if has_entries {
         let message = format!("{} is not empty", dir.display());
         return Err(CliError::usage(message).with_next("pass a new directory with --dir"));
     }

@@ -81,7 +81,7 @@ pub async fn observe_cluster(
     let meta_group_size = jsz.and_then(|jsz| jsz.meta_cluster.as_ref()).map_or(0, |meta| meta.cluster_size);
 
     let mut meta_group = None;
-    let mut witness_replicas = Vec::new();
+    let mut witness_replicas = Some(Vec::new());
     match (&reported_leader, sys) {
         (None, _) => {}
         (Some(leader), Some(sys)) => {
@@ -107,7 +107,8 @@ pub async fn observe_cluster(
         store: jsz.and_then(ReportedJetStreamStore::from_jsz),
         meta_group_size,
         meta_group,
-        witness_replicas,
+        are_witness_replicas_unknown: witness_replicas.is_none(),
+        witness_replicas: witness_replicas.unwrap_or_default(),
         ..ProbedClusterState::default()
     }
 }
@@ -155,20 +156,20 @@ async fn fetch_group_from_leader(
     MetaGroup::from_jsz(&jsz).filter(|group| group.leader == leader)
 }
 
-/// Returns the meta group, and the replicas that the witness holds. Each is empty if its request fails.
+/// Returns the meta group, and the replicas that the witness holds. Each is `None` if its request fails.
 async fn query_system_account(
     cached_client: &mut CachedNatsClient,
     endpoint: SystemAccountEndpoint,
     leader_id: Option<&str>,
     request_timeout: Duration,
-) -> (Option<MetaGroup>, Vec<String>) {
+) -> (Option<MetaGroup>, Option<Vec<String>>) {
     let SystemAccountEndpoint { address, key, witness } = endpoint;
     let log_failure = |err| tracing::debug!(%err, "system account query failed");
     let nats = match cached_client.get_or_connect(address, Some(&key), request_timeout).await {
         Ok(nats) => nats,
         Err(err) => {
             log_failure(err);
-            return (None, Vec::new());
+            return (None, None);
         }
     };
 
@@ -180,8 +181,5 @@ async fn query_system_account(
     };
     let (group, witness_replicas) =
         futures::join!(system::fetch_meta_group_from(&nats, leader_id, request_timeout), on_witness);
-    (
-        group.map_err(log_failure).unwrap_or_default(),
-        witness_replicas.map_err(log_failure).unwrap_or_default(),
-    )
+    (group.map_err(log_failure).unwrap_or_default(), witness_replicas.map_err(log_failure).ok())
 }

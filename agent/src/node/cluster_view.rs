@@ -48,6 +48,8 @@ pub struct ProbedClusterState {
     /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas
     /// there.
     pub witness_replicas: Vec<String>,
+    /// Whether that query has failed, so that the witness may hold replicas that are not listed.
+    pub are_witness_replicas_unknown: bool,
     /// The routes of this node's servers that lead to no member.
     pub foreign_routes: ForeignRoutes,
 }

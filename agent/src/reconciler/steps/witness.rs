@@ -103,6 +103,7 @@ impl QuorumWitnessReconcileStep {
             is_stop_requested: self.control.is_stop_requested(),
             has_store: observed.share.removed_at.is_none() && witness::has_local_files(&self.settings),
             streams_on_witness: replicas_to_move(observed),
+            are_streams_unknown: observed.cluster.view.are_witness_replicas_unknown,
             run_state: QuorumWitnessLaunchFacts::default(),
         };
 

@@ -19,6 +19,8 @@ pub(super) struct ObservedQuorumWitnessState {
     pub(super) has_store: bool,
     /// Streams with a replica on the witness.
     pub(super) streams_on_witness: Vec<String>,
+    /// Whether the witness runs, but has failed to list its replicas.
+    pub(super) are_streams_unknown: bool,
     /// Further observed state that matters only if the witness should run.
     pub(super) run_state: QuorumWitnessLaunchFacts,
 }
@@ -112,6 +114,11 @@ pub(super) fn decide(
         // Move streams first, because one whose only replica is on the witness would be lost.
         QuorumWitnessPlan::PeerRemove(assignment) if !actual.streams_on_witness.is_empty() => {
             unneeded(assignment, QuorumWitnessAction::MoveReplicas(assignment.name.clone()))
+        }
+        QuorumWitnessPlan::PeerRemove(assignment) if actual.are_streams_unknown => {
+            let message =
+                format!("witness {} is not removed until it has listed its replicas", assignment.name);
+            ReconcileDecision::Waiting(Fault::new(Reason::WitnessDown, message))
         }
         QuorumWitnessPlan::PeerRemove(assignment) => {
             unneeded(assignment, peer_remove(assignment.name.clone()))
@@ -258,6 +265,16 @@ mod tests {
             action_of(&QuorumWitnessPlan::Unassign(test_assignment()), &actual),
             Some(QuorumWitnessAction::Unassign(name))
         );
+    }
+
+    #[test]
+    fn quorum_witness_is_not_peer_removed_while_its_replicas_are_unknown() {
+        let actual =
+            ObservedQuorumWitnessState { are_streams_unknown: true, ..ObservedQuorumWitnessState::default() };
+
+        let decision = decide(&QuorumWitnessPlan::PeerRemove(test_assignment()), &actual);
+
+        assert!(matches!(decision, ReconcileDecision::Waiting(_)));
     }
 
     #[test]

@@ -92,8 +92,7 @@ impl DoctorArgs {
                 .await;
         examination.other_problems = urls.findings;
         let backups = review_backups(share, id).unwrap_or_else(|error| {
-            let note =
-                format!("the state of the backups is unknown: {}", crate::sanitize::line(&error.message));
+            let note = format!("the state of the backups is unknown: {}", sanitize::line(&error.message));
             BackupReview { problems: Vec::new(), notes: vec![note] }
         });
         examination.other_problems.extend(backups.problems);

@@ -13,6 +13,7 @@ use crate::streams::{HUMUS, RIVER, RemedyFacts, StreamProblem, format_count, is_
 /// Maximum number of names in a description.
 pub(super) const MAX_DESCRIBED_NAMES: usize = 3;
 const SCHEDULE_BACKUPS: &str = "schedule backups as in docs/guides/backup.md";
+const ACCEPT_SINGLE_COPY: &str = "schedule backups as in docs/guides/backup.md, and declare the stream in the spec to accept its single replica";
 
 impl StreamProblem {
     /// Returns the problem of the nodes whose stores are on a disk that is low on space. Each node measures its own.
@@ -229,9 +230,7 @@ impl StreamProblem {
             Reason::StreamNotFaultTolerant => {
                 change("set num_replicas to 3", "stream edit STREAM --replicas 3")
             }
-            Reason::StreamSingleCopy if facts.fixed => manual(&format!(
-                "{SCHEDULE_BACKUPS}, and declare the stream in the spec to accept its single replica"
-            )),
+            Reason::StreamSingleCopy if facts.fixed => manual(ACCEPT_SINGLE_COPY),
             Reason::StreamSingleCopy if facts.missing_nodes > 0 => {
                 manual(&format!("{SCHEDULE_BACKUPS}, or add a third node and give the stream three replicas"))
             }

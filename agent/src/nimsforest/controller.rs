@@ -326,7 +326,7 @@ impl NimsforestFailoverController {
         let observed = &observed;
         let tracker = self.keeper.tracker();
         self.decide_role(observed, &tracker, &nodes, contents.as_ref(), promote_target.as_deref());
-        self.request_meta_leader(contents.as_ref());
+        self.request_meta_leader(observed, contents.as_ref());
 
         let Some(action) = self.last_action.clone() else { return };
         let may_be_moving =
@@ -359,13 +359,18 @@ impl NimsforestFailoverController {
     }
 
     /// Names in the lease the node that should become meta leader next. None is named while a start is being prepared,
-    /// when this server must not lead anything.
-    fn request_meta_leader(&self, contents: Option<&NimsforestStreamAndConsumerState>) {
+    /// when this server must not lead anything, or until it has ended, because an election makes NimsForest's trees fail.
+    fn request_meta_leader(
+        &self,
+        observed: &ObservedNodeState,
+        contents: Option<&NimsforestStreamAndConsumerState>,
+    ) {
         let is_fully_replicated = contents.is_some_and(|contents| {
             contents.streams.iter().all(|stream| stream.replicas >= MIN_NODES_FOR_FAILOVER)
         });
         let is_idle = is_fully_replicated && self.last_action == Some(NimsforestFailoverAction::Idle);
-        let requested = if is_idle { self.pending_leaders.next_leader() } else { None };
+        let has_started = observed.nimsforest.runs.serving_pid().is_some();
+        let requested = if is_idle && has_started { self.pending_leaders.next_leader() } else { None };
         self.keeper.set_requested_meta_leader(requested.unwrap_or_default());
     }
 

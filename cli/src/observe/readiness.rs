@@ -33,7 +33,9 @@ impl NimsforestGoal {
         let engine = &active.checks[HealthCheckName::EngineProcess];
         let jetstream = &active.checks[HealthCheckName::NatsJetstream];
         let is_suspended = engine.has_reason(Reason::NimsforestSuspended);
-        if engine.status == HealthStatus::Fail || is_suspended != (self == Self::Suspended) {
+        // The agent is about to repeat a start that was incomplete, which restarts the node's server too.
+        let awaits_retry = active.nimsforest_start.is_none() && engine.has_reason(Reason::NimsforestRuntime);
+        if engine.status == HealthStatus::Fail || awaits_retry || is_suspended != (self == Self::Suspended) {
             return Some(&engine.output);
         }
 
@@ -194,6 +196,19 @@ pub(crate) mod tests {
 
             assert_eq!(NodeReadinessCriteria::default().is_met(&report), is_ready, "{reason}");
         }
+    }
+
+    #[test]
+    fn nimsforest_is_awaited_until_an_incomplete_start_is_no_longer_repeated() {
+        let mut report = passing_report("ready");
+        report.engine.kind = EngineKind::Nimsforest.as_str().into();
+        report.role = NimsforestRole::Active;
+        report.leader = Some("n1".to_owned());
+        add_warning(&mut report, HealthCheckName::EngineProcess, Reason::NimsforestRuntime);
+        assert!(NimsforestGoal::Working.obstacle(&[&report], 1).is_some());
+
+        report.nimsforest_start = serde_json::from_value(json!({"error": "a script does not load"})).unwrap();
+        assert_eq!(NimsforestGoal::Working.obstacle(&[&report], 1), None);
     }
 
     #[test]

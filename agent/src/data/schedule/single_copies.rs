@@ -35,7 +35,7 @@ impl Scheduler {
             }
 
             tried_at = Instant::now();
-            let failure = self.back_up(&streams).await.err();
+            let failure = self.back_up(&streams).await;
             if let Some(reason) = failure.as_ref().filter(|_| failure != last_failure) {
                 self.record_event(format!("a backup of the streams with one replica failed with {reason}"));
             }
@@ -60,29 +60,25 @@ impl Scheduler {
         streams
     }
 
-    /// Takes a backup of `streams` if one is due. Fails with a reason code.
-    async fn back_up(&self, streams: &[String]) -> Result<(), String> {
+    /// Takes a backup of `streams` if one is due. Returns the reason code of a failure.
+    async fn back_up(&self, streams: &[String]) -> Option<String> {
         let flags: Vec<_> = streams.iter().map(|stream| format!("--stream={stream}")).collect();
         let mut arguments = vec!["backup", "create"];
         arguments.extend(flags.iter().map(String::as_str));
 
         let output = match self.run_child::<NodeBackupOutput>(&arguments, self.stop.cancelled()).await {
-            Ok(Some(output)) => output,
-            Ok(None) => return Ok(()),
+            Ok(output) => output?,
             Err(err) => {
                 tracing::warn!(%err, "the backup process failed");
-                return Err(Reason::BackupInterrupted.to_string());
+                return Some(Reason::BackupInterrupted.to_string());
             }
         };
         if let Some(backup) = output.backup {
             tracing::info!(id = %backup.id, streams = backup.streams, "backed up the streams with one replica");
         }
 
-        let Some(error) = output.error.filter(|error| error.reason.known() != Some(Reason::BackupRunning))
-        else {
-            return Ok(());
-        };
+        let error = output.error.filter(|error| error.reason.known() != Some(Reason::BackupRunning))?;
         tracing::warn!(reason = error.reason.as_str(), err = %error, "failed to back up the streams with one replica");
-        Err(error.reason.as_str().to_owned())
+        Some(error.reason.as_str().to_owned())
     }
 }

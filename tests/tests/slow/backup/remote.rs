@@ -159,6 +159,7 @@ fn stream_with_one_replica_is_reported_and_backed_up_long_before_the_schedule_is
     let spec = "name: grove\nmachines: [root@m1, root@m2, root@m3]\nbackup: { every: 1d, keep: 1 }";
     fs::write(machines.path("spec.yaml"), spec).unwrap();
     run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --yes").assert_exit_code(0);
+    machines.network.in_namespace(2, || add_large_messages(&connect(), "orders", 3, 2));
     assert_eq!(run("apply -f spec.yaml")["result"], "applied");
     let list = || run("backup list grove")["backups"].take();
     let daily = wait_for_value("the daily backup exists", list, |backups| backups[0].is_object())[0].take();

@@ -68,7 +68,7 @@ pub(crate) async fn stream_journals(
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
 pub(super) fn journalctl_args(query: &LogQuery) -> Vec<String> {
-    let fixed = ["journalctl", "--unit=forest-agent", "--output=json", "--no-pager", "--quiet"];
+    let fixed = ["journalctl", "--unit=forest-agent", "--output=json", "--no-pager"];
     let mut args = Vec::from(fixed.map(str::to_owned));
     if query.follow {
         args.push("--follow".to_owned());
@@ -182,6 +182,10 @@ async fn stream_node_journal(
     if has_logged_in && status.code() == Some(CONNECTION_FAILED_STATUS) {
         return Err(io::Error::other(connection_lost_error(&destination).message));
     }
+    // journalctl succeeds without a journal, which would pass for a log without errors.
+    if stderr_text.contains("No journal files were") {
+        return Err(io::Error::other("it has no readable journal; check `Storage=` in its journald.conf"));
+    }
     // Like grep, journalctl fails without a message if nothing matches.
     let has_no_match = query.text.is_some() && status.code() == Some(1) && stderr_text.trim().is_empty();
     if !status.success() && !has_no_match {
@@ -200,9 +204,11 @@ mod tests {
         let remote_args = |from: Option<Timestamp>, tail| {
             journalctl_args(&LogQuery { from, tail, ..LogQuery::default() }).join(" ")
         };
-        assert!(remote_args(None, None).ends_with("--quiet --lines=1000"));
-        assert!(remote_args(Some(Timestamp::UNIX_EPOCH), None).ends_with("--quiet --since=@0"));
-        assert!(remote_args(Some(Timestamp::UNIX_EPOCH), Some(5)).ends_with("--quiet --since=@0 --lines=5"));
+        assert!(remote_args(None, None).ends_with("--no-pager --lines=1000"));
+        assert!(remote_args(Some(Timestamp::UNIX_EPOCH), None).ends_with("--no-pager --since=@0"));
+        assert!(
+            remote_args(Some(Timestamp::UNIX_EPOCH), Some(5)).ends_with("--no-pager --since=@0 --lines=5")
+        );
     }
 
     #[test]
@@ -222,6 +228,7 @@ mod tests {
             (r#"printf '{"MESSAGE":"a%s"}\n' 1 2 3"#, Some("a2a3")),
             ("exit 1", Some("")),
             ("echo unreadable >&2; exit 1", None),
+            ("echo No journal files were found. >&2", None),
         ] {
             let mut command = Command::new("sh");
             command.args(["-c", script]);

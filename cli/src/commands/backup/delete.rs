@@ -17,6 +17,7 @@ use crate::observe::backup::{BackupForestArg, require_backup};
 use crate::plan::journal::finish_or_cancel_advice;
 use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::share::bucket;
+use crate::share::registry_client::RegistryClient;
 use crate::ui::{CommandResult, pluralize};
 
 /// Arguments of `morpheus backup delete`.
@@ -72,6 +73,15 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
         summary.warnings.push(format!(
             "it is unknown whether an unfinished restore needs these backups, because this machine has no operator \
              key of forest {forest}"
+        ));
+    }
+    let may_exist = |share: &RegistryClient| {
+        !share.read(forest).is_ok_and(|registry| registry.entries(forest).is_empty())
+    };
+    if document.is_none() && share.as_ref().is_ok_and(may_exist) {
+        summary.warnings.push(format!(
+            "it is unknown whether an unfinished restore needs these backups, because the signed document of forest \
+             {forest} cannot be read"
         ));
     }
     let mut report = ChangeReport::propose(forest, summary, args.dry_run, cx.ui);

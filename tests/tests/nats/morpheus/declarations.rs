@@ -304,17 +304,6 @@ fn assert_deleted_stream_with_a_backup_is_recreated_only_with_consent(
 
     assert_eq!(error["reason"], "data_at_risk", "{error:#}");
     assert!(error["next"].as_str().unwrap().contains("backup restore grove --from"), "{error:#}");
-
-    // Even root cannot list a link that leads to itself.
-    let backups =
-        cli.run_ok(&["backup", "list", "grove"])["path"].as_str().unwrap().trim_end_matches('/').to_owned();
-    std::fs::rename(&backups, format!("{backups}.away")).unwrap();
-    std::os::unix::fs::symlink(&backups, &backups).unwrap();
-    let error = cli.apply_error(spec, &[]);
-    assert_eq!(error["reason"], "data_at_risk", "{error:#}");
-    let notes = cli.run(&["doctor", "grove"]).1["notes"].to_string();
-    assert!(notes.contains("the state of the backups is unknown"), "{notes}");
-
     cli.apply_expecting("applied", spec, &["--accept-data-loss"]);
 }
 

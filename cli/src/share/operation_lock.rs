@@ -151,6 +151,14 @@ impl OperationLock {
                     tracing::warn!(%error, "continuing without the operation lock, because the share is full");
                     return Ok(());
                 }
+                Err(error) if error.reason == Reason::RegistryFull => {
+                    let next = format!(
+                        "free up space on the share, for example with `morpheus backup delete {forest} ID`"
+                    );
+                    return Err(error
+                        .context("cannot lock the forest, so nothing was changed")
+                        .or_next(next));
+                }
                 // No change can be signed before the share has moved, and the members decide between two moves.
                 Err(error) if is_built_in_outage(&error) => return Ok(()),
                 Err(error) => return Err(error),

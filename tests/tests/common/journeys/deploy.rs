@@ -110,7 +110,8 @@ pub(super) fn files_that_do_not_work_are_rolled_back(journey: &mut Journey) {
 
     assert_taken_webhook_port_is_rolled_back(forest);
     assert_text_of_a_sender_causes_no_rollback(forest);
-    // The warnings that those lines have caused would last for minutes.
+    // No tree watches those webhooks, and the warnings that their lines have caused would last for minutes.
+    forest.run_ok("queue discard grove --state waiting --source shop");
     forest.run_ok("node restart grove --timeout 5m");
 }
 

@@ -246,7 +246,9 @@ fn decide_process(
         }
         // The server would reject the whole reload, and log the option's value, which may be a secret.
         if let Some(fault) = &actual.unreloadable_change {
-            return ReconcileDecision::Waiting(fault.clone());
+            // A restart is bad advice while the engine could not start again.
+            let blocker = actual.start_blocker.as_ref().map(|blocker| unrestartable_fault(pid, blocker));
+            return ReconcileDecision::Waiting(blocker.unwrap_or_else(|| fault.clone()));
         }
     }
     if let Some(reload_decision) = inputs.server_pid.and_then(|pid| decide_reload(inputs, pid, state)) {
@@ -254,11 +256,7 @@ fn decide_process(
     }
 
     if let (Some(pid), Some(fault)) = (inputs.child.pid, &actual.start_blocker) {
-        let message = format!(
-            "{}; the engine (pid {pid}) keeps running, but cannot be restarted if it stops",
-            fault.message
-        );
-        return ReconcileDecision::Waiting(Fault { message, ..fault.clone() });
+        return ReconcileDecision::Waiting(unrestartable_fault(pid, fault));
     }
     // This comes after the reload check, so a server that is waiting to restart still learns about new peers.
     if let Some(restart) = &actual.restart {
@@ -272,6 +270,14 @@ fn decide_process(
     let binary = active_spec.command.binary.display();
     let file = active_spec.config_path.display();
     ReconcileDecision::InSync(format!("set to run {binary} with config {file}"))
+}
+
+fn unrestartable_fault(pid: u32, blocker: &Fault) -> Fault {
+    let message = format!(
+        "{}; the engine (pid {pid}) keeps running, but cannot be restarted if it stops",
+        blocker.message
+    );
+    Fault { message, ..blocker.clone() }
 }
 
 fn restart_needed_fault(pid: u32) -> Fault {

@@ -196,7 +196,8 @@ fn unresolved_problems(receiver: &WebhookReceiver) -> Vec<Value> {
     let mut problems = Vec::new();
     for message in &receiver.state().messages {
         problems.retain(|id| *id != message["problem_id"]);
-        if message["status"] == "firing" {
+        // The probe has a stream with one replica on purpose.
+        if message["status"] == "firing" && message["problem_id"] != "stream_single_copy" {
             problems.push(message["problem_id"].clone());
         }
     }

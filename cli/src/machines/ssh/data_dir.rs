@@ -40,11 +40,12 @@ struct Objection {
 }
 
 impl SshConnection {
-    /// Fails with `data_dir` unless `dir` is on a local disk, under root's control, and not in use by anything else.
-    pub(super) async fn check_new_data_dir(&self, dir: &Path) -> Result<(), CliError> {
+    /// Fails with `data_dir` unless `dir` is on a local disk, under root's control, and not in use by anything else. One that
+    /// `is_ours` may have any files, because an earlier engine may have left them.
+    pub(super) async fn check_new_data_dir(&self, dir: &Path, is_ours: bool) -> Result<(), CliError> {
         let dir = dir.display().to_string();
         let facts = self.run_script(INSPECT_SCRIPT, &[&dir], b"").await?;
-        let Some(Objection { cause, next }) = find_objection(&dir, &facts) else { return Ok(()) };
+        let Some(Objection { cause, next }) = find_objection(&dir, &facts, is_ours) else { return Ok(()) };
 
         let destination = &self.target.destination;
         let message =
@@ -53,7 +54,7 @@ impl SshConnection {
     }
 }
 
-fn find_objection(dir: &str, facts: &str) -> Option<Objection> {
+fn find_objection(dir: &str, facts: &str, is_ours: bool) -> Option<Objection> {
     const OTHER_DISK: &str = "add ,data_dir=PATH to the machine, with a new directory on a local disk";
     let fact = |key: &str| facts.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
     let object = |cause: String, next: &str| Some(Objection { cause, next: next.to_owned() });
@@ -73,7 +74,7 @@ fn find_objection(dir: &str, facts: &str) -> Option<Objection> {
         return object(format!("other users than root can change {shared}"), next);
     }
 
-    let entry = fact("foreign")?;
+    let entry = fact("foreign").filter(|_| !is_ours)?;
     object(
         format!("it has other files, such as {entry}, whose owner would lose access to them"),
         &format!(
@@ -106,10 +107,11 @@ mod tests {
             ("type \n", "unknown"),
             ("", "unknown"),
         ] {
-            let objection = find_objection("/mnt/data", facts).unwrap();
+            let objection = find_objection("/mnt/data", facts, false).unwrap();
             assert!(objection.cause.contains(expected), "{objection:?}");
         }
-        assert_eq!(find_objection("/mnt/data", "type ext4\n"), None);
+        assert_eq!(find_objection("/mnt/data", "type ext4\n", false), None);
+        assert_eq!(find_objection("/mnt/data", "type ext4\nforeign forest.ports\n", true), None);
     }
 
     #[test]
@@ -125,7 +127,7 @@ mod tests {
         assert!(inspect(dir.path()).contains("foreign app.db"));
         assert!(!inspect(&dir.path().join("nats")).contains("foreign"));
         for dir in ["/", "/var/lib", "/tmp/nats"] {
-            assert!(find_objection(dir, &inspect(Path::new(dir))).is_some(), "{dir}");
+            assert!(find_objection(dir, &inspect(Path::new(dir)), false).is_some(), "{dir}");
         }
     }
 }

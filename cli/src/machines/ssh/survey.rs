@@ -376,7 +376,8 @@ async fn check_new_machine(
         );
         return Err(CliError::new(Reason::StoreMismatch, message).with_next(next));
     }
-    connection.check_new_data_dir(machine.data_dir()).await?;
+    let is_ours = machine.data_dir() == Path::new(DEFAULT_DATA_DIR) || matches!(found, FoundStore::Owned(_));
+    connection.check_new_data_dir(machine.data_dir(), is_ours).await?;
     Ok(if found == FoundStore::Missing { PlannedStoreUse::Create } else { PlannedStoreUse::MoveAside })
 }
 

@@ -435,7 +435,8 @@ pub(crate) fn describe_missing_streams(catalog: &BackupCatalog, id: &BackupId) -
     let describe = |(last, streams): (BackupId, Vec<String>)| {
         let streams = sanitize::line(&format_name_list(&streams));
         format!(
-            "{streams} no longer existed at backup {id}; the last copy is in backup {last}, which stays until you delete it"
+            "{streams} no longer existed at backup {id}; the last copy is in backup {last}, which stays until you \
+             delete it or use the name again"
         )
     };
     shorten(by_backup.into_iter().rev().map(describe))

@@ -61,7 +61,8 @@ fn cluster_on_existing_machines_is_created_grown_shrunk_and_torn_down_over_ssh()
 
 fn assert_unsafe_data_directories_are_refused(machines: &SimulatedSshMachines) {
     const SHARED: &str = "/opt/data";
-    machines.run(1, &format!("mkdir {SHARED} && touch {SHARED}/app.db")).assert_exit_code(0);
+    // Unlike a real one, the simulated /var/lib starts empty.
+    machines.run(1, &format!("mkdir {SHARED} && touch {SHARED}/app.db /var/lib/other")).assert_exit_code(0);
     let plan = |dir: &str| {
         run_plant(machines, &format!("plant ssh root@m1,data_dir={dir} --name grove --dry-run --json"))
     };
@@ -73,5 +74,5 @@ fn assert_unsafe_data_directories_are_refused(machines: &SimulatedSshMachines) {
 
     assert!(plan(SHARED).stdout.contains(&format!("data_dir={SHARED}/nats")));
     plan(&format!("{SHARED}/nats")).assert_exit_code(0);
-    machines.run(1, &format!("rm -r {SHARED}")).assert_exit_code(0);
+    machines.run(1, &format!("rm -r {SHARED} /var/lib/other")).assert_exit_code(0);
 }

@@ -68,7 +68,9 @@ pub(crate) async fn stream_journals(
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
 pub(super) fn journalctl_args(query: &LogQuery) -> Vec<String> {
-    let fixed = ["journalctl", "--unit=forest-agent", "--output=json", "--no-pager"];
+    // With JSON output, journalctl does not say that the machine has no journal, so another call comes first.
+    let script = r#"journalctl --lines=0 --no-pager >/dev/null; exec journalctl "$@""#;
+    let fixed = ["sh", "-c", script, "sh", "--unit=forest-agent", "--output=json", "--no-pager"];
     let mut args = Vec::from(fixed.map(str::to_owned));
     if query.follow {
         args.push("--follow".to_owned());

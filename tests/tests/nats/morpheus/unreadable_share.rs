@@ -50,12 +50,12 @@ fn while_unreadable<T>(path: &Path, work: impl FnOnce() -> T) -> T {
 
 fn guards_refuse_or_report_what_they_cannot_read(cli: &LocalForestCliFixture) {
     let spec = cli.state.path().join("grove.yaml");
-    let text = "name: grove\nstreams: { GONE: {} }\nusers: { intern: { unrestricted: true } }";
+    let text = "name: grove\nstreams: { REMOVED: {} }\nusers: { intern: { unrestricted: true } }";
     fs::write(&spec, text).unwrap();
     cli.apply_expecting("applied", text, &[]);
     cli.run_ok(&["backup", "create", "grove"]);
     let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-    client.request("STREAM.DELETE.GONE", &Value::Null);
+    client.request("STREAM.DELETE.REMOVED", &Value::Null);
 
     let backups = cli.run_ok(&["backup", "list", "grove"])["path"].take();
     let backups = PathBuf::from(backups.as_str().unwrap().trim_end_matches('/'));

@@ -51,19 +51,19 @@ engine:
   # secrets: [ANTHROPIC_API_KEY]
   # Source of the engine binary (not an archive). If `binary` is missing, it is downloaded, verified and installed there.
   # download: { url: "file:///mnt/forest/bin/nats-server", sha256: "…" }
-  # Only for nimsforest: the standby nats-server, which runs before each start of NimsForest and on the nodes where
-  # NimsForest is not active. Its minor version must match the server embedded in NimsForest (2.12.x for 2.12.3).
+  # Only for nimsforest: the nats-server for the witness, the ingress server and the repair of a store. Three nodes without
+  # users need none. Its minor version must match the server embedded in NimsForest (2.12.x for 2.12.3).
   # Defaults to this path. It also accepts `download`, as the engine does.
   # server: { binary: /opt/nimsforest/bin/nats-server }
 
 # Durability and size limits of the JetStream store. Run `forest-agent restart` to apply a change.
 # sync: `always` syncs each message to disk before it is acknowledged. An interval such as 2m is faster, but a power
 # failure can then lose acknowledged messages. A limit is a size or a percentage. NimsForest accepts only a sync
-# interval, which defaults to 1s.
+# interval, for its active node. That defaults to 1s, and with three or more nodes to syncing every write.
 # jetstream: { sync: always, max_file_store: 75%, max_memory_store: 1GiB }
 
 # The witness: a small second nats-server that a forest with fewer than three nodes needs. Its binary is the
-# engine's for kind nats-server, and otherwise the standby server's. By default it listens on the hosts of `listen`.
+# engine's for kind nats-server, and otherwise that of engine.server. By default it listens on the hosts of `listen`.
 # witness:
 #   listen: { client: "127.0.0.1:4223", cluster: "[::]:6223" }
 

@@ -137,8 +137,8 @@ pub struct NodeBinaryAndMachineArgs {
     /// may end in #sha256=DIGEST
     #[arg(long, value_name = "FILE|URL", value_parser = BinaryLocationParser)]
     pub forest_binary: Option<BinaryLocation>,
-    /// Path of the nats-server that stands by for NimsForest, with the minor version that NimsForest embeds
-    /// (default: the first such server in PATH; otherwise morpheus offers to download it)
+    /// Path of the nats-server that NimsForest needs for users or with fewer than three nodes, in the minor version that it
+    /// embeds (default: the first such server in PATH; otherwise morpheus offers to download it)
     #[arg(long, value_name = "FILE", conflicts_with = "engine_binary")]
     pub standby_binary: Option<PathBuf>,
     /// An existing machine, for a forest created with `plant ssh`, as USER@HOST:PORT,address=IP,data_dir=PATH. Only
@@ -149,12 +149,15 @@ pub struct NodeBinaryAndMachineArgs {
     /// Use a machine although it has the ssh destination or the host key of a revoked node; no other option implies this
     #[arg(long)]
     pub accept_revoked_machine: bool,
-    /// Whether the engine or the standby server comes from a spec whose plan is not confirmed, and therefore must not run.
+    /// Whether the engine or the nats-server beside it comes from a spec whose plan is not confirmed, and therefore must not run.
     #[arg(skip)]
     pub has_unconfirmed_servers: bool,
     /// Whether the nodes get stores or a backup that an older nats-server may have written, so that any supported one will do.
     #[arg(skip)]
     pub has_existing_data: bool,
+    /// Whether a forest of NimsForest needs a nats-server beside it.
+    #[arg(skip)]
+    pub needs_auxiliary_server: bool,
     /// The release of nats-server that a spec asks for, instead of a path.
     #[arg(skip)]
     pub engine_version: Option<NatsVersion>,

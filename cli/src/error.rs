@@ -5,7 +5,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-use forest_basics::binary::WrongEngineKindError;
+use forest_basics::binary::UnsuitableEngineError;
 use forest_basics::error::ReportedError;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -84,9 +84,9 @@ impl From<UnsupportedNatsVersion> for CliError {
     }
 }
 
-impl From<WrongEngineKindError> for CliError {
-    fn from(error: WrongEngineKindError) -> Self {
-        Self::with_remedy(Reason::BinaryKind, error)
+impl From<UnsuitableEngineError> for CliError {
+    fn from(error: UnsuitableEngineError) -> Self {
+        Self::with_remedy(error.reason(), error)
     }
 }
 

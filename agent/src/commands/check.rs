@@ -288,7 +288,7 @@ async fn predict_engine(
 
     let binary = settings.engine.binary.display();
     let server = match settings.standby_binary() {
-        Some(standby) if standby.download.is_some() => None,
+        Some(standby) if standby.download.is_some() || !standby.path.exists() => None,
         Some(standby) => Some(standby.path),
         None => Some(settings.engine.binary.clone()),
     };

@@ -64,7 +64,7 @@ impl NodeDataGuard {
     pub(super) fn nimsforest_node_to_prepare(&self, operation: &ServerOperation) -> Option<String> {
         let inventory = self.guard.baseline()?;
         let node = inventory.nimsforest_node.clone()?;
-        let is_stopped = inventory.nimsforest_restarts(operation).contains(&node.as_str());
+        let is_stopped = inventory.nimsforest_restart(operation).is_some();
         let has_memory_state = inventory.streams.iter().any(|stream| stream.has_memory_state_on(&node));
         (is_stopped && has_memory_state).then_some(node)
     }

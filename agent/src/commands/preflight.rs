@@ -32,7 +32,7 @@ pub(super) fn check_agent_dirs(settings: &AgentSettings) -> Result<ReconcileStep
     Ok(ReconcileStepSyncStatus::InSync(settings.state_dir.display().to_string()))
 }
 
-/// Checks the versions of the engine, the witness and NimsForest's standby server.
+/// Checks the versions of the engine and of the nats-server beside NimsForest.
 ///
 /// A binary that is missing or has a download configured is skipped. The agent checks it before it starts it.
 ///
@@ -53,11 +53,15 @@ pub(super) fn check_binary_versions(settings: &AgentSettings) -> Result<(), Faul
     Ok(())
 }
 
-/// Checks that the standby server exists and suits the engine, unless there is none or the agent downloads it.
+/// Checks that the nats-server beside NimsForest suits it, unless the agent downloads it. A hand-made forest starts with a
+/// witness, and so must have one.
 pub(super) fn check_standby_server(settings: &AgentSettings) -> Result<(), Fault> {
     let Some(server) = settings.standby_binary().filter(|server| server.download.is_none()) else {
         return Ok(());
     };
+    if !server.path.exists() && !settings.operator.keys.is_empty() {
+        return Ok(());
+    }
     configured_engine(settings).check_server_compatible(
         settings,
         &BinaryVersionCache::default(),

@@ -41,7 +41,6 @@ use crate::listener::DESIRED_DESCRIPTOR_LIMIT;
 use crate::logging;
 use crate::membership::store_identity;
 use crate::nimsforest::planned_stop::NextStart;
-use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::shutdown::ShutdownHandover;
 use crate::nimsforest::store_sync::sync_after_shutdown;
 use crate::nimsforest::{output_leaders, planned_stop};
@@ -217,7 +216,7 @@ async fn serve(
     // The servers, and the proxies that hold their ports.
     let versions = BinaryVersionCache::default();
     let proxy = services.start_proxies(ports)?;
-    let children = start_supervisors(&settings, &factory, &versions, proxy.as_ref());
+    let children = start_supervisors(&settings, &factory, &versions);
 
     // The monitoring of this node and its forest.
     let probe_results = services.start_probes(&outputs, &children, proxy.as_ref(), status.digests);
@@ -376,15 +375,7 @@ fn start_supervisors(
     settings: &Arc<AgentSettings>,
     factory: &SupervisorFactory,
     versions: &BinaryVersionCache,
-    proxy: Option<&NimsforestClientTcpProxy>,
 ) -> ChildSupervisors {
-    let mut engine_hook = store_identity::engine_pre_start_hook(settings, versions);
-    if let Some(proxy) = proxy {
-        // The new engine may need to listen on the proxy's port itself.
-        let release = proxy.release_handle();
-        engine_hook = engine_hook.preceded_by(move || release.release_blocking());
-    }
-
     let supervise = |name, server, hook: PreStartHook| {
         let hook = hook.followed_by(staged_config::pre_start_hook(settings, server));
         let mut limits = SupervisorLimits::default();
@@ -396,16 +387,15 @@ fn start_supervisors(
     };
 
     ChildSupervisors {
-        engine: supervise("engine", ConfiguredServer::Engine, engine_hook),
+        engine: supervise(
+            "engine",
+            ConfiguredServer::Engine,
+            store_identity::engine_pre_start_hook(settings, versions),
+        ),
         witness: supervise(
             "witness",
             ConfiguredServer::Witness,
             downgrade_guard::witness_downgrade_hook(settings, versions),
-        ),
-        admin_server: factory.supervise_with_hook(
-            Some(supported_version_hook(versions)),
-            "admin-server",
-            SupervisorLimits::default(),
         ),
         ingress: supervise("ingress", ConfiguredServer::Ingress, supported_version_hook(versions)),
     }

@@ -211,7 +211,7 @@ async fn stop_orphaned_children(
     let env = environment.child_env.clone();
     let factory = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?
         .with_log_filter(server_log_filter());
-    for name in ["engine", "witness", "admin-server", "ingress"] {
+    for name in ["engine", "witness", "ingress"] {
         factory.supervise(name, SupervisorLimits::default()).shutdown().await?;
     }
     Ok(Some(lock))

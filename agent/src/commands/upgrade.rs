@@ -14,7 +14,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_basics::yaml::edit;
-use forest_core::health::{HealthReport, NimsforestRole};
+use forest_core::health::HealthReport;
 use forest_core::output::UpgradeOutput;
 use forest_core::rpc::Upgrade;
 use forest_core::streams::ServerOperation;
@@ -113,9 +113,8 @@ fn restarts_engine(request: &Upgrade, report: &HealthReport) -> bool {
     let is_new = |download: &Option<BinaryDownloadUrlAndDigest>, running: &Option<String>| {
         download.as_ref().is_some_and(|download| *running != Some(download.sha256.to_string()))
     };
-    let runs_standby_binary = report.role != NimsforestRole::Active || report.witness;
     is_new(&request.engine, &report.binaries.engine)
-        || (runs_standby_binary && is_new(&request.standby, &report.binaries.standby))
+        || (report.witness && is_new(&request.standby, &report.binaries.standby))
 }
 
 /// Takes the lock that serializes upgrades, remounts and removals of dead nodes. Waits for it, because an upgrade started by a CLI that has
@@ -171,11 +170,23 @@ impl ServerBinary {
         }
     }
 
-    fn download_mut(self, settings: &mut AgentSettings) -> Option<&mut BinaryDownloadUrlAndDigest> {
+    /// Gives `settings` another download for the binary. Returns `None` if the operator installs that by hand.
+    fn replace_download(
+        self,
+        settings: &mut AgentSettings,
+        download: BinaryDownloadUrlAndDigest,
+    ) -> Option<()> {
         match self {
-            Self::Engine => settings.engine.download.as_mut(),
-            Self::Standby => settings.engine.server.as_mut()?.download.as_mut(),
+            Self::Engine => *settings.engine.download.as_mut()? = download,
+            Self::Standby => {
+                let mut server = settings.auxiliary_binary();
+                if server.download.replace(download).is_none() && server.path.exists() {
+                    return None;
+                }
+                settings.engine.server = Some(server);
+            }
         }
+        Some(())
     }
 
     /// Returns the binary's section in agent.yaml.
@@ -317,9 +328,7 @@ impl NodeBinariesUpgradeCommand<'_> {
             let installed = versions.version_of(&settings.auxiliary_binary().path, &NatsServerEngine);
             match (installed, versions.version_of(&candidate, &NatsServerEngine)?) {
                 (Ok(Some(installed)), Some(new)) if new < installed && !allows_older => {
-                    let message = format!(
-                        "refusing to downgrade the standby server from nats-server {installed} to {new}"
-                    );
+                    let message = format!("refusing to downgrade from nats-server {installed} to {new}");
                     let remedy = "if engine.standby_binary in the spec is outdated, update or remove it; otherwise add --downgrade";
                     Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(remedy))
                 }
@@ -431,8 +440,9 @@ impl NodeBinariesUpgradeCommand<'_> {
         let mut desired = self.settings.clone();
 
         for (server, download) in ServerBinary::named_in(request) {
-            let current = server.download_mut(&mut desired).ok_or_else(|| server.manual_edit_fault(path))?;
-            current.clone_from(download);
+            server
+                .replace_download(&mut desired, download.clone())
+                .ok_or_else(|| server.manual_edit_fault(path))?;
             text = server.set_download(&text, download).ok_or_else(|| server.manual_edit_fault(path))?;
 
             // The daemon must be able to load the result.

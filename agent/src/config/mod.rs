@@ -84,10 +84,16 @@ impl BinaryPathAndDownloadSource {
         }
         Some(Self { path: binary.unwrap_or_else(|| DEFAULT_NATS_SERVER_PATH.into()), download })
     }
+
+    /// Returns whether the binary exists or can be downloaded. This call blocks.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        self.download.is_some() || self.path.exists()
+    }
 }
 
 impl AgentSettings {
-    /// Returns the binary of the standby server, or `None` if the engine has no such server.
+    /// Returns the nats-server beside NimsForest, which need not exist, or `None` with another engine.
     #[must_use]
     pub fn standby_binary(&self) -> Option<BinaryPathAndDownloadSource> {
         if self.engine.kind != EngineKind::Nimsforest {
@@ -99,7 +105,7 @@ impl AgentSettings {
         Some(self.engine.server.clone().unwrap_or_else(default))
     }
 
-    /// Returns the binary of the witness and the ingress server: that of the standby server, or else the engine's.
+    /// Returns the binary of the witness and the ingress server: the nats-server beside NimsForest, or else the engine's.
     #[must_use]
     pub fn auxiliary_binary(&self) -> BinaryPathAndDownloadSource {
         self.standby_binary().unwrap_or_else(|| BinaryPathAndDownloadSource {
@@ -190,7 +196,7 @@ pub struct EngineSettings {
     pub binary: PathBuf,
     /// Download source of the engine, used if the binary is missing.
     pub download: Option<BinaryDownloadUrlAndDigest>,
-    /// Binary of the standby nats-server for NimsForest, or `None` for the default path.
+    /// Binary of the nats-server beside NimsForest, or `None` for the default path.
     pub server: Option<BinaryPathAndDownloadSource>,
     /// The JetStream store directory.
     pub data_dir: PathBuf,

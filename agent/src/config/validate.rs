@@ -131,10 +131,11 @@ fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     }
 }
 
-/// Validates `engine.server`. Only NimsForest has a standby server.
+/// Validates `engine.server`. Only NimsForest has a nats-server beside it.
 fn check_standby_server(root: &ConfigField<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     if settings.engine.server.is_some() && settings.engine.kind == EngineKind::NatsServer {
-        let message = "configures the standby server, which only `engine.kind: nimsforest` uses";
+        let message =
+            "configures the nats-server beside NimsForest, which only `engine.kind: nimsforest` uses";
         return Err(root.problem_at(
             "engine.server",
             message,

@@ -59,7 +59,7 @@ pub enum ControlRequest {
     /// Continues a request for which an earlier daemon found the node removed, and may have readmitted it already.
     ResumeRejoin(rpc::Rejoin),
     /// Waits until no restart is pending, the engine is healthy and its replicas have caught up. With `must_be_active`,
-    /// it must be NimsForest rather than a standby server. Returns the health report.
+    /// NimsForest must have been released. Returns the health report.
     AwaitHealthyEngine { timeout: Duration, must_be_active: bool },
     /// Accepts the loss of this node's store, and starts the engine with an empty one. Returns [`EmptyStoreAccepted`].
     AcceptEmptyStore { timeout: Duration },

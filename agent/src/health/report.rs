@@ -125,7 +125,7 @@ pub fn build_report(
 
 fn build_binaries(node_status: &NodeStatus) -> RunningBinaries {
     let digests = *node_status.binaries.borrow();
-    let engine = if node_status.role == NimsforestRole::Standby || node_status.engine.pid.is_none() {
+    let engine = if node_status.engine.pid.is_none() {
         digests.installed_engine
     } else if digests.engine_pid == node_status.engine.pid {
         digests.running_engine

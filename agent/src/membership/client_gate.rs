@@ -9,7 +9,7 @@
 //! of 12 with 2.15.1, and in 0 of 15 with 2.12.8 behind the gate.
 //!
 //! The server configuration includes a file that closes the gate before each start. [`run_client_gate`] opens it with a
-//! reload.
+//! reload. NimsForest has no such file, and its client proxy [waits](wait_until_caught_up) instead.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,20 +18,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forest_basics::fault::Fault;
-use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::nats::meta_voters::MetaVoters;
 use forest_core::nats::monitor::Varz;
 use forest_core::spec::server_config::ConfiguredServer;
 use forest_jetstream::monitor::MonitoringClient;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::config::AgentSettings;
 use crate::host::state_file::StateFileKind;
-use crate::membership::stale_raft_logs::RaftLogsAtStart;
 use crate::node::ObservedNodeState;
-use crate::servers::engine::EngineProperties;
 use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
 use crate::servers::engine::store::{self, JetStreamStoreContentKind};
 use crate::servers::ingress::INGRESS_NAME_PREFIX;
@@ -137,56 +133,53 @@ async fn open_when_caught_up(
 ) {
     let Ok(monitor) = MonitoringClient::new(QUICK_REQUEST_TIMEOUT) else { return };
     let gate = ClientAdmissionGate::new(settings);
-    let addr = settings.listen.monitor;
-    let is_standby = EngineProperties::of(settings).has_standby_server;
-    let raft_logs = if is_standby { Some(RaftLogsAtStart::list(&settings.engine.data_dir)) } else { None };
+    let poller = Poller::without_timeout(POLL_INTERVAL);
+    let is_open = loop {
+        if let Some(varz) = varz_once_listening(&monitor, settings).await {
+            break varz.max_connections >= 0;
+        }
+        poller.pause().await;
+    };
+    if !is_open {
+        wait_until_caught_up(settings, &monitor, observed).await;
+    }
 
-    let mut first_response_at = None;
+    let open = || async {
+        gate.write_file(GATE_OPEN_CONFIG)?;
+        if !is_open {
+            ServerReloader::new(settings, ConfiguredServer::Engine, pid).reload().await?;
+            tracing::info!(pid, after = ?poller.elapsed(), "the server now admits clients");
+        }
+        Ok::<_, Fault>(())
+    };
+    while let Err(fault) = open().await {
+        tracing::warn!(%fault, "failed to make the server admit clients; retrying");
+        poller.with_interval(RETRY_DELAY).pause().await;
+    }
+}
+
+/// Waits until the engine's server, which has just started to listen, has caught up with the meta group. The wait is limited.
+pub(crate) async fn wait_until_caught_up(
+    settings: &AgentSettings,
+    monitor: &MonitoringClient,
+    observed: &watch::Receiver<ObservedNodeState>,
+) {
+    let addr = settings.listen.monitor;
     let poller = Poller::without_timeout(POLL_INTERVAL);
     loop {
-        if let Some(varz) = varz_once_listening(&monitor, settings).await {
-            let since = *first_response_at.get_or_insert_with(Instant::now);
-            let is_open = varz.max_connections >= 0;
-            // Without peers, no other server can be the real leader of one of its streams.
-            let peer_count = observed.borrow().share.peers().peers.len();
-            let must_wait = !is_open && peer_count > 0;
+        // Without peers, no other server can be the real leader of one of its streams.
+        let peer_count = observed.borrow().share.peers().peers.len();
+        if peer_count == 0
+            || (monitor.check_caught_up(addr).await.is_ok() && monitor.has_applied_meta_log(addr).await)
+        {
+            return;
+        }
 
-            let mut has_caught_up = must_wait
-                && monitor.check_caught_up(addr).await.is_ok()
-                && monitor.has_applied_meta_log(addr).await;
-            if has_caught_up
-                && let Some(raft_logs) = &raft_logs
-                && let Err(fault) = raft_logs.delete_stale(&monitor, addr).await
-            {
-                tracing::warn!(%fault, "failed to delete stale Raft logs");
-                // They cannot be deleted once the gate is open, so a server that was slow to respond is asked again.
-                has_caught_up = fault.reason != Reason::NatsUnreachable;
-            }
-
-            if !must_wait
-                || has_caught_up
-                || (since.elapsed() >= NO_QUORUM_CATCH_UP_TIMEOUT
-                    && since.elapsed()
-                        >= catch_up_timeout(peer_count, count_routed_peers(&monitor, addr, observed).await))
-            {
-                let result = match gate.write_file(GATE_OPEN_CONFIG) {
-                    Ok(()) if !is_open => {
-                        ServerReloader::new(settings, ConfiguredServer::Engine, pid).reload().await
-                    }
-                    result => result,
-                };
-                match result {
-                    Ok(()) if is_open => return,
-                    Ok(()) => {
-                        tracing::info!(pid, after = ?since.elapsed(), "the server now admits clients");
-                        return;
-                    }
-                    Err(fault) => {
-                        tracing::warn!(%fault, "failed to make the server admit clients; retrying");
-                        poller.with_interval(RETRY_DELAY).pause().await;
-                    }
-                }
-            }
+        let waited = poller.elapsed();
+        if waited >= NO_QUORUM_CATCH_UP_TIMEOUT
+            && waited >= catch_up_timeout(peer_count, count_routed_peers(monitor, addr, observed).await)
+        {
+            return;
         }
         poller.pause().await;
     }

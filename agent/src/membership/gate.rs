@@ -26,12 +26,14 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::{Mutex, watch};
 use tokio::task::spawn_blocking;
 
+use super::meta_leader;
 use crate::agent_client::ForestHealthSource;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::host::state_file::AgentStateFile;
 use crate::node::{GateFailure, GateRecord, PendingGate};
 use crate::servers::engine::nimsforest::stream_names::HOLDER_MANAGED_STREAMS;
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// A busy stream needs two readings, so the first ones follow each other closely.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -261,11 +263,10 @@ impl NodeGate {
         let successor = inventory
             .node_ids()
             .find(|other| inventory.has_read(other) && failed.iter().all(|failed| failed != other));
-        if leads_meta_group
-            && let Some(successor) = successor
-            && let Some(system) = self.context.connect_system().await?
-        {
-            system.transfer_meta_leadership(successor).await?;
+        if leads_meta_group && let Some(successor) = successor {
+            let observed = self.context.observed.borrow().cluster_member();
+            let leader = meta_leader::connect(&self.context.settings, &observed).await?;
+            leader.transfer_to(successor, OPERATION_REQUEST_TIMEOUT).await?;
         }
         result
     }

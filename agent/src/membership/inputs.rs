@@ -32,6 +32,8 @@ pub struct MembershipPlanWithInputs {
     pub record: Option<SharedClusterRecord>,
     /// The nodes of the forest, except those that were deliberately removed.
     pub nodes: BTreeSet<String>,
+    /// The other nodes to which the servers have routes.
+    pub route_peers: Vec<RegisteredNode>,
     /// Route addresses to put in the server configuration, including this node's own.
     pub routes: Vec<SocketAddr>,
     /// The founder's route address, if this node bootstraps the meta group together with the founder.
@@ -78,6 +80,7 @@ impl MembershipPlanWithInputs {
             peer_reports_leader: view.peer_reported_leader.is_some(),
             stale_slot_holders: &stale,
             bootstrap_peer_overdue: record.as_ref().is_some_and(is_bootstrap_peer_overdue),
+            can_run_witness: settings.auxiliary_binary().is_available(),
             local_reports_leader: view.reported_leader.is_some()
                 && view.responding_pid == observed.engine.pid(),
             group: view.meta_group.as_ref(),
@@ -92,13 +95,7 @@ impl MembershipPlanWithInputs {
         };
         let routes = route_addresses(settings, observed.address(), route_peers);
         let founder_route = founder.map(RegisteredNode::cluster_addr);
-        Ok(Self { routes, founder_route, plan, record, nodes, store })
-    }
-
-    /// Returns whether the engine will bootstrap a meta group. Otherwise an engine with an empty store joins one.
-    #[must_use]
-    pub fn will_bootstrap(&self) -> bool {
-        self.store == JetStreamStoreContentKind::Empty && self.plan.is_bootstrapping
+        Ok(Self { route_peers: route_peers.to_vec(), routes, founder_route, plan, record, nodes, store })
     }
 
     /// Returns whether the engine's store is empty.

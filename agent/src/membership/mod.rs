@@ -19,11 +19,10 @@
 //! - [`restart_order`] decides when an engine may be restarted to recover its store.
 //! - [`leave`] removes a node without data loss, and [`rescue`] restores a quorum that was lost with dead nodes.
 //! - [`leader_transfer`] moves meta leadership off older servers during an upgrade.
-//! - [`admin_server`] runs the admin server, which sends system account requests in a NimsForest cluster.
+//! - [`meta_leader`] finds a way to the system account of the meta leader.
 //!
 //! This module deletes no store, and an interrupted operation resumes.
 
-pub mod admin_server;
 pub mod client_gate;
 pub mod first_joins;
 pub mod gate;
@@ -31,6 +30,7 @@ pub mod inputs;
 pub mod join_marker;
 pub mod leader_transfer;
 pub mod leave;
+pub mod meta_leader;
 pub mod observe;
 pub mod plan;
 pub mod planned_restart;
@@ -38,7 +38,6 @@ pub mod removal_marker;
 pub mod rescue;
 pub mod restart_order;
 pub mod route_mesh;
-mod stale_raft_logs;
 pub mod start_order;
 pub mod store_identity;
 pub mod stray_voters;

@@ -1,5 +1,6 @@
 //! Observes the cluster: the meta group, and whether any member reports a meta leader. All requests are read-only.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use forest_basics::reason::Reason;
@@ -8,6 +9,7 @@ use forest_core::nats::monitor::Jsz;
 use forest_core::registry::RegisteredNode;
 use forest_core::signed_document::ForestDocument;
 use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::meta_leader::MetaLeaderClient;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::system::{self, MetaGroup};
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -64,16 +66,17 @@ impl PeerLeaderSearch {
 }
 
 /// Probes the cluster through the local engine. `engine` is its latest probe result, with its pid at that time.
+/// `route_address` returns that of a server.
 pub async fn observe_cluster(
     cached_client: &mut CachedNatsClient,
     monitor: &MonitoringClient,
     engine: Option<(&EngineProbeResult, u32)>,
     sys: Option<SystemAccountEndpoint>,
     peers: &[RegisteredNode],
+    route_address: impl Fn(&str) -> Option<SocketAddr>,
 ) -> ProbedClusterState {
     let local_engine = engine.filter(|(probe, _)| probe.own_varz().is_some());
     let varz = local_engine.and_then(|(probe, _)| probe.varz.as_ref().ok());
-    let cluster = varz.map(|varz| varz.cluster.name.clone());
     let config_loaded_at = varz.and_then(|varz| varz.config_load_time.parse().ok());
 
     let jsz = local_engine.and_then(|(probe, _)| probe.jsz.as_ref().ok());
@@ -93,7 +96,7 @@ pub async fn observe_cluster(
             let own_jsz = local_engine.filter(|(probe, _)| probe.node.as_str() == leader).and(jsz);
             meta_group = match own_jsz {
                 Some(jsz) => MetaGroup::from_jsz(jsz),
-                None => fetch_group_from_leader(monitor, peers, leader).await,
+                None => fetch_group_from_leader(monitor, peers, leader, route_address(leader)).await,
             };
         }
     }
@@ -102,7 +105,6 @@ pub async fn observe_cluster(
         responding_pid: local_engine.map(|(_, pid)| pid),
         version: varz.and_then(|varz| varz.version.parse().ok()),
         config_loaded_at,
-        cluster_name: cluster.unwrap_or_default(),
         reported_leader,
         store: jsz.and_then(ReportedJetStreamStore::from_jsz),
         meta_group_size,
@@ -144,14 +146,17 @@ async fn ask_for_leader(document: &ForestDocument, peer: &RegisteredNode) -> Opt
     Some(PeerReportedLeader { peer: peer.id.to_string(), leader: report.leader? })
 }
 
-/// Fetches the meta group from the leader's monitoring port, for nodes without a system account user. Returns `None` if
-/// the witness leads, because it has no monitoring port.
+/// Fetches the meta group from the leader's monitoring port, for nodes without a system account user. A witness has no
+/// such port, and is asked on its `route`.
 async fn fetch_group_from_leader(
     monitor: &MonitoringClient,
     peers: &[RegisteredNode],
     leader: &str,
+    route: Option<SocketAddr>,
 ) -> Option<MetaGroup> {
-    let peer = peers.iter().find(|peer| peer.id.as_str() == leader)?;
+    let Some(peer) = peers.iter().find(|peer| peer.id.as_str() == leader) else {
+        return MetaLeaderClient::Route(route?).fetch_group(monitor.request_timeout()).await.ok()?;
+    };
     let jsz = monitor.jsz(peer.monitor_addr()).await.ok()?;
     MetaGroup::from_jsz(&jsz).filter(|group| group.leader == leader)
 }

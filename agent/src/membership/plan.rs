@@ -59,6 +59,8 @@ pub struct MembershipPlanInputs<'a> {
     pub stale_slot_holders: &'a BTreeSet<String>,
     /// Whether the founder's wait for a second node to bootstrap with has timed out.
     pub bootstrap_peer_overdue: bool,
+    /// Whether this node has a nats-server for a witness. Three or more nodes of NimsForest need none.
+    pub can_run_witness: bool,
     /// Whether this node's server reports a meta leader.
     pub local_reports_leader: bool,
     /// The meta group as reported by its leader, or `None` if there is no leader or it could not be queried.
@@ -184,7 +186,7 @@ impl ClusterJoinWaitReason {
             Self::BootstrapPeer => {
                 let message = "waiting for three nodes to register before bootstrapping the meta group";
                 return Fault::new(Reason::WaitsForFounder, message).with_remedy(
-                    "wait; if three nodes do not register in time, this node bootstraps with a witness",
+                    "wait for them; a node that has a nats-server bootstraps with a witness if they are late",
                 );
             }
             Self::JoinSlotHeld(node) => (
@@ -342,7 +344,8 @@ fn should_fall_back_to_witness(inputs: &MembershipPlanInputs<'_>, record: &Share
         .bootstrap_peer()
         .map_or(inputs.bootstrap_peer_overdue, |peer| inputs.stale_slot_holders.contains(peer));
     let has_voted = inputs.store == JetStreamStoreContentKind::Clustered || inputs.local_reports_leader;
-    record.is_pair_bootstrap && is_bootstrapping_founder(inputs, record) && is_late && !has_voted
+    let is_waiting = record.is_pair_bootstrap && is_bootstrapping_founder(inputs, record);
+    is_waiting && is_late && !has_voted && inputs.can_run_witness
 }
 
 fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &SharedClusterRecord) -> NextClusterJoinAction {
@@ -519,7 +522,11 @@ fn plan_witness(
 /// Plans a witness that needs a host. With fewer than three nodes, all of NimsForest's data is on the node that runs it,
 /// so the witness belongs there too.
 fn plan_witness_assignment(inputs: &MembershipPlanInputs<'_>) -> QuorumWitnessPlan {
-    if inputs.peer_runs_nimsforest { QuorumWitnessPlan::NoChange } else { QuorumWitnessPlan::AssignHere }
+    if inputs.peer_runs_nimsforest || !inputs.can_run_witness {
+        QuorumWitnessPlan::NoChange
+    } else {
+        QuorumWitnessPlan::AssignHere
+    }
 }
 
 /// Plans a witness that is assigned to this node but is not running.

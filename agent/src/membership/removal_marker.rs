@@ -43,7 +43,7 @@ impl RemovalMarker {
 }
 
 /// The beginnings of the names in `runtime_dir` that can hold server options or the key of a supplied certificate.
-const SERVER_FILE_PREFIXES: [&str; 4] = ["nats-server.conf", "witness.conf", "ingress.", "admin-server.conf"];
+const SERVER_FILE_PREFIXES: [&str; 3] = ["nats-server.conf", "witness.conf", "ingress."];
 
 /// Deletes the files in which a removed node has the forest's secrets in plain text: NimsForest's files, and the servers'
 /// configurations and certificates. Its copy of the signed document is sealed.

@@ -44,7 +44,7 @@ impl RouteMesh {
             }
         }
 
-        // NimsForest's embedded server always has a pool, and its standby server must behave like it.
+        // NimsForest's embedded server always has a pool, and a nats-server beside it must behave like it.
         if EngineProperties::of(settings).reads_generated_config {
             // The first servers start before all planted nodes have registered.
             let nodes = (peers.peers.len() + 1).max(share.signed_members(settings).len());

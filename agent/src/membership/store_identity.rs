@@ -95,8 +95,8 @@ pub struct NodeStoreIdentityChecker {
 
 /// Returns the hook that runs before each engine start.
 ///
-/// The hook checks that the store belongs to this node and that the binary may use it, including as NimsForest's
-/// standby server. It then chooses the sync policy and the store limits, closes the client gate if the version needs
+/// The hook checks that the store belongs to this node and that the binary may use it.
+/// It then chooses the sync policy and the store limits, closes the client gate if the version needs
 /// that, and counts the start.
 pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionCache) -> PreStartHook {
     let identity = NodeStoreIdentityChecker::new(settings);

@@ -11,6 +11,7 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::cluster_record::SharedClusterRecord;
+use forest_jetstream::meta_leader::MetaLeaderClient;
 use forest_jetstream::peer_remove::PeerRemover;
 use forest_jetstream::system;
 
@@ -58,6 +59,7 @@ pub async fn remove(settings: &AgentSettings, voters: &[String]) -> Result<(), F
     let poller = Poller::new(REMOVAL_TIMEOUT, POLL_INTERVAL);
     for voter in voters {
         let nats = system_client(settings).await?;
+        let leader = MetaLeaderClient::Login(nats.clone());
         let id = system::voter_peer_id(voter);
         loop {
             let cause = match fetch_meta_group(&nats).await? {
@@ -68,7 +70,7 @@ pub async fn remove(settings: &AgentSettings, voters: &[String]) -> Result<(), F
                     break;
                 }
                 Some(group) => {
-                    match remover.remove(&nats, voter, &group.leader, OPERATION_REQUEST_TIMEOUT).await {
+                    match remover.remove(&leader, voter, &group.leader, OPERATION_REQUEST_TIMEOUT).await {
                         Ok(()) => "the meta leader still lists it".to_owned(),
                         Err(err) => err.to_string(),
                     }

@@ -1,6 +1,6 @@
 //! The failover controller: follows the leader lease on each node of a forest that has or had three nodes, and
-//! performs the actions that [`plan`](super::plan) chooses until NimsForest can replace the standby server. The
-//! engine step makes that swap, based on the [`DesiredNimsforestRole`].
+//! performs the actions that [`plan`](super::plan) chooses until NimsForest can be released. The engine step
+//! does that, based on the [`DesiredNimsforestRole`].
 //!
 //! Lease renewal and port discovery run beside the controller's loop, so a slow action delays neither. They share its
 //! task, so that a node whose controller has panicked lets its lease run out. The [`fence`] then stops NimsForest.
@@ -15,32 +15,25 @@ mod waits;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::streams::StreamInventory;
 use forest_jetstream::client::CachedNatsClient;
-use forest_jetstream::leadership::LeaderMover;
 use forest_jetstream::mover::ReplicaMover;
-use forest_jetstream::system::MetaGroup;
 use forest_shared_file::{Clock, SystemClock};
-use futures::future::OptionFuture;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use self::members::ForestMembers;
-use self::meta_group::MetaGroupClient;
 use self::promote_request::PromoteRequests;
 use self::role::{StatusPublisher, role_for_action, running_process};
 use self::waits::Waits;
-use super::down_nodes::{DownNodeDetector, OVERDUE_LEASE_AGE};
+use super::down_nodes::DownNodeDetector;
 use super::fence::{KILL_DELAY, nimsforest_pid, stop_nimsforest};
-use super::leader_announcement::run_leader_announcement;
 use super::lease::keeper::LeaderLeaseKeeper;
 use super::lease::stream::{LeaderLeaseStreamClient, LeaseReleaseNotices};
-use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState, LeaderLeaseTracker};
+use super::lease::{LEASE_TTL, LeaderLeaseState, LeaderLeaseTracker};
 use super::pending_leaders::PendingMetaLeaderTransfers;
 use super::plan::{
     FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction,
-    NimsforestStopReason, RaftGroupId, RunningEngineKind, depends_on_replicas, describe_kept_leaderships,
-    next_failover_action, scale_up_before_start,
+    NimsforestStopReason, RunningEngineKind, next_failover_action, scale_up_before_start,
 };
 use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
@@ -69,27 +62,19 @@ struct NimsforestFailoverController {
     shutdown: ShutdownHandover,
     stop_preparation: NimsforestStopPreparation,
     cached_client: CachedNatsClient,
-    meta_group: MetaGroupClient,
     release_notices: LeaseReleaseNotices,
     down_nodes: DownNodeDetector,
     promote_requests: PromoteRequests,
-    /// Nodes that must become meta leader once, so that they snapshot the meta group's state. See
-    /// [`LeaderLease::requested_meta_leader`].
+    /// Nodes that must become meta leader once, so that they snapshot the meta group's state.
     pending_leaders: PendingMetaLeaderTransfers,
-    leaders: LeaderMover,
     waits: Waits,
     context: NodeContext,
     gatherer: StreamInventoryGatherer,
     /// The mover, while there are replicas to move.
     mover: Option<ReplicaMover>,
-    /// See [`FailoverInputs::replicas`].
-    replicas: Option<StreamInventory>,
     /// See [`FailoverInputs::has_scale_up_failed`].
     has_scale_up_failed: bool,
-    /// Whether this node has been promoted, and another one still holds the lease.
-    awaits_handover: bool,
     last_action: Option<NimsforestFailoverAction>,
-    events: mpsc::UnboundedSender<String>,
 }
 
 /// Runs the failover controller, lease renewal and port discovery for the lifetime of the agent.
@@ -104,9 +89,7 @@ pub async fn run_failover_controller(
     let NodeContext { settings, observed, .. } = restarts.context.clone();
     let renewal = keeper.run_renewal(&settings, observed.clone());
     let port_discovery = run_port_discovery(&settings, observed.clone(), role_tx.clone());
-    let announcement = run_leader_announcement(&settings, keeper.subscribe());
-    let watchdog =
-        run_watchdog(&settings, observed.clone(), supervisor_tx.clone(), restarts.clone(), events.clone());
+    let watchdog = run_watchdog(observed.clone(), supervisor_tx.clone(), restarts.clone(), events);
     let handover = shutdown.supervise(keeper.subscribe(), observed.clone());
 
     let mut controller = NimsforestFailoverController {
@@ -117,20 +100,15 @@ pub async fn run_failover_controller(
         context: restarts.context.clone(),
         gatherer: restarts.streams.clone(),
         mover: None,
-        replicas: None,
         has_scale_up_failed: false,
         stop_preparation: NimsforestStopPreparation::new(restarts),
         cached_client: CachedNatsClient::default(),
-        meta_group: MetaGroupClient::new(Arc::clone(&settings)),
         release_notices: LeaseReleaseNotices::default(),
         down_nodes: DownNodeDetector::default(),
         promote_requests: PromoteRequests::default(),
         pending_leaders: PendingMetaLeaderTransfers::default(),
-        leaders: LeaderMover::default(),
         waits: Waits::new(),
-        awaits_handover: false,
         last_action: None,
-        events,
     };
 
     let control_loop = async {
@@ -153,10 +131,6 @@ pub async fn run_failover_controller(
                     NimsforestFailoverAction::AcquireLease
                         | NimsforestFailoverAction::DeleteOldConsumers
                         | NimsforestFailoverAction::MoveReplicas(_)
-                        | NimsforestFailoverAction::TransferLeader(
-                            RaftGroupId::Stream(_) | RaftGroupId::Decomposer,
-                            _
-                        )
                 )
             );
             if !is_next_action_due || controller.last_action == previous_action {
@@ -171,7 +145,7 @@ pub async fn run_failover_controller(
         }
     };
 
-    tokio::join!(renewal, port_discovery, announcement, watchdog, handover, control_loop);
+    tokio::join!(renewal, port_discovery, watchdog, handover, control_loop);
 }
 
 /// After a panic, the agent runs without its controller until it reloads.
@@ -191,24 +165,17 @@ impl Drop for NimsforestFailoverController {
 
 impl NimsforestFailoverController {
     /// Waits until the lease has been released or the engine is no longer as in `previous`, but no longer than the poll
-    /// interval. A successor meanwhile helps the holder's standby server to catch up, which the release needs.
+    /// interval.
     async fn wait_for_event(
         &mut self,
         previous: &ObservedNodeState,
         updates: &mut watch::Receiver<ObservedNodeState>,
     ) {
         let delay = self.poll_delay();
-        let engine = |observed: &ObservedNodeState| {
-            (observed.engine.pid(), running_process(&self.context.settings, observed))
-        };
-
-        let is_holder_overdue = self.keeper.tracker().lease_age(SystemClock.boottime()) >= OVERDUE_LEASE_AGE;
-        let prompting_client =
-            self.cached_client.connected().filter(|_| self.awaits_handover && !is_holder_overdue);
+        let engine = |observed: &ObservedNodeState| (observed.engine.pid(), running_process(observed));
 
         let event = async {
             tokio::select! {
-                Some(never) = OptionFuture::from(prompting_client.map(streams::prompt_meta_leader)) => match never {},
                 () = self.release_notices.next() => {}
                 () = wait_for(updates, |latest| engine(latest) != engine(previous)) => {}
             }
@@ -280,11 +247,10 @@ impl NimsforestFailoverController {
         }
 
         let holds_lease = lease_state == LeaderLeaseState::Held;
-        let is_holder_down = match &lease_state {
-            LeaderLeaseState::HeldByOther(holder) => self.down_nodes.names().contains(holder),
-            _ => false,
-        };
-        let contents = if holds_lease || nimsforest_running || is_holder_down {
+        // With three nodes, each has every replica and is as good a successor as the other.
+        let chooses_successor =
+            lease_state == LeaderLeaseState::Available && nodes.remaining.len() > MIN_NODES_FOR_FAILOVER;
+        let contents = if holds_lease || nimsforest_running || chooses_successor {
             timeout(ACTION_TIMEOUT, streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS))
                 .await
                 .ok()
@@ -292,8 +258,6 @@ impl NimsforestFailoverController {
         } else {
             None
         };
-
-        self.read_replicas(observed, contents.as_ref()).await;
 
         // The first lease goes to the founder, which may already be running NimsForest.
         let no_lease_yet = tracker.last_lease().is_none() && tracker.held().is_none();
@@ -322,11 +286,10 @@ impl NimsforestFailoverController {
 
         // Refresh the observed state and the lease, because the requests above may have been slow.
         let mut observed = latest.borrow().clone();
-        self.refresh_meta_group(&mut observed, &tracker, promote_target.is_some()).await;
+        self.refresh_meta_group(&mut observed, &tracker).await;
         let observed = &observed;
         let tracker = self.keeper.tracker();
         self.decide_role(observed, &tracker, &nodes, contents.as_ref(), promote_target.as_deref());
-        self.request_meta_leader(observed, contents.as_ref());
 
         let Some(action) = self.last_action.clone() else { return };
         let may_be_moving =
@@ -338,81 +301,28 @@ impl NimsforestFailoverController {
         self.perform(&action, observed, &nats, &tracker, &nodes).await;
     }
 
-    /// Asks the servers about their own replicas, if this standby server may have to choose a leader among them.
-    async fn read_replicas(
-        &mut self,
-        observed: &ObservedNodeState,
-        contents: Option<&NimsforestStreamAndConsumerState>,
-    ) {
-        self.replicas = None;
-        let Some(contents) = contents else { return };
-
-        let down_nodes = self.down_nodes.names();
-        if running_process(&self.context.settings, observed) == RunningEngineKind::Standby
-            && depends_on_replicas(self.context.settings.node.as_str(), contents, &down_nodes)
-        {
-            self.replicas =
-                Some(self.gatherer.gather_replicas(&streams::HOLDER_MANAGED_STREAMS, &down_nodes).await);
-        } else {
-            self.waits.copy.end();
-        }
-    }
-
-    /// Names in the lease the node that should become meta leader next. None is named while a start is being prepared,
-    /// when this server must not lead anything, or until it has ended, because an election makes NimsForest's trees fail.
-    fn request_meta_leader(
-        &self,
-        observed: &ObservedNodeState,
-        contents: Option<&NimsforestStreamAndConsumerState>,
-    ) {
-        let is_fully_replicated = contents.is_some_and(|contents| {
-            contents.streams.iter().all(|stream| stream.replicas >= MIN_NODES_FOR_FAILOVER)
-        });
-        let is_idle = is_fully_replicated && self.last_action == Some(NimsforestFailoverAction::Idle);
-        let has_started = observed.nimsforest.runs.serving_pid().is_some();
-        let requested = if is_idle && has_started { self.pending_leaders.next_leader() } else { None };
-        self.keeper.set_requested_meta_leader(requested.unwrap_or_default());
-    }
-
     /// Refreshes the meta group in `observed` if the next failover decision depends on it. The observed value may be a
     /// poll interval old, and older while the probes wait for a node that is down.
-    async fn refresh_meta_group(
-        &mut self,
-        observed: &mut ObservedNodeState,
-        tracker: &LeaderLeaseTracker,
-        has_promote_request: bool,
-    ) {
-        let is_standby = running_process(&self.context.settings, observed) == RunningEngineKind::Standby;
-        let meta_group = if is_standby && (tracker.held().is_some() || !self.down_nodes.names().is_empty()) {
-            self.meta_group.fetch_group(observed).await
+    async fn refresh_meta_group(&self, observed: &mut ObservedNodeState, tracker: &LeaderLeaseTracker) {
+        let down_nodes = self.down_nodes.names();
+        let is_due = if running_process(observed) == RunningEngineKind::Nimsforest {
+            let leader = observed.cluster.view.reported_leader.as_deref();
+            leader == Some(self.context.settings.node.as_str()) || !self.pending_leaders.is_empty()
         } else {
-            self.fetch_meta_leader(observed, tracker, has_promote_request).await
+            tracker.held().is_some() || !down_nodes.is_empty()
         };
+        if !is_due {
+            return;
+        }
+
+        let meta_group = meta_group::fetch(&self.context.settings, &observed.share, &down_nodes).await;
         if meta_group.is_some() {
             observed.cluster.view =
                 Arc::new(ProbedClusterState { meta_group, ..(*observed.cluster.view).clone() });
         }
     }
 
-    /// Returns the observed meta group with the leader that the local server reports now, if the leader matters.
-    async fn fetch_meta_leader(
-        &self,
-        observed: &ObservedNodeState,
-        tracker: &LeaderLeaseTracker,
-        has_promote_request: bool,
-    ) -> Option<MetaGroup> {
-        let group = observed.cluster.view.meta_group.as_ref()?;
-        let lease = tracker.last_lease().map(|stored| &stored.lease);
-        let depends_on_leader =
-            |lease: &LeaderLease| lease.holder == group.leader || !lease.requested_meta_leader.is_empty();
-        if !lease.is_some_and(depends_on_leader) && self.pending_leaders.is_empty() && !has_promote_request {
-            return None;
-        }
-
-        self.meta_group.fetch_leader(group).await
-    }
-
-    /// Decides the next failover action and signals to the reconciler whether to run NimsForest or the standby server. Also
+    /// Decides the next failover action and signals to the reconciler whether to release NimsForest. Also
     /// stops NimsForest if it has lost the lease.
     fn decide_role(
         &mut self,
@@ -422,15 +332,12 @@ impl NimsforestFailoverController {
         contents: Option<&NimsforestStreamAndConsumerState>,
         promote_target: Option<&str>,
     ) {
-        let process = running_process(&self.context.settings, observed);
+        let process = running_process(observed);
         let nimsforest_running = process == RunningEngineKind::Nimsforest;
         let lease_state = tracker.state(SystemClock.boottime(), nimsforest_running);
         if let Some(group) = &observed.cluster.view.meta_group {
             self.pending_leaders.observe(group, &nodes.remaining);
         }
-
-        self.awaits_handover = promote_target == Some(self.context.settings.node.as_str())
-            && matches!(lease_state, LeaderLeaseState::HeldByOther(_));
 
         let lease = tracker.last_lease().map(|stored| &stored.lease);
         if lease_state == LeaderLeaseState::Unknown && lease.is_none() && tracker.held().is_none() {
@@ -454,8 +361,8 @@ impl NimsforestFailoverController {
             group: observed.cluster.view.meta_group.as_ref(),
             down_nodes: &self.down_nodes.names(),
             contents,
-            replicas: self.replicas.as_ref(),
-            awaits_copies: self.waits.copy.has_time(),
+            has_started: observed.nimsforest.runs.serving_pid().is_some(),
+            pending_meta_leader: self.pending_leaders.next_leader(),
             failed_starts: observed.nimsforest.runs.failures,
             awaits_leader_transfer: self.waits.leader_transfer.has_time(),
             awaits_scale_up: self.waits.scale_up.has_time(),
@@ -470,9 +377,6 @@ impl NimsforestFailoverController {
             // An expired timeout does not mean that a scale-up has failed, because it also runs during a scale-down.
             NimsforestFailoverAction::Start => {
                 self.has_scale_up_failed = scale_up_before_start(&inputs).is_some();
-                if self.last_action != Some(NimsforestFailoverAction::Start) {
-                    self.report_kept_leaderships(&inputs);
-                }
             }
             _ => {}
         }
@@ -492,8 +396,7 @@ impl NimsforestFailoverController {
         let action = self.waits.defer_start_for_witness(action, observed.share.cluster_record());
 
         let role = role_for_action(&action, process, &lease_state, previous_role, pid);
-        let is_operational = observed.nimsforest.runs.startup().is_some_and(|startup| startup.operational);
-        self.keeper.set_starting(matches!(role, DesiredNimsforestRole::Active(_)) && !is_operational);
+        self.status.publish_release_conditions(tracker, self.down_nodes.names());
         self.status.publish_role(role);
 
         if self.last_action.as_ref() != Some(&action) {
@@ -505,16 +408,6 @@ impl NimsforestFailoverController {
             stop_nimsforest(&self.supervisor_tx, pid, KILL_DELAY);
         }
         self.last_action = Some(action);
-    }
-
-    fn report_kept_leaderships(&self, inputs: &FailoverInputs<'_>) {
-        for description in describe_kept_leaderships(inputs) {
-            let forest = &self.context.settings.forest;
-            let message = format!("NimsForest starts although {description}; run `morpheus doctor {forest}`");
-            tracing::warn!("{message}");
-            // Sending fails only while the agent shuts down.
-            let _ = self.events.send(message);
-        }
     }
 
     /// Turns a stop for a change of nodes into a wait until the memory state has moved. The commands that request a

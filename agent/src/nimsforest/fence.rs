@@ -92,12 +92,12 @@ async fn enforce_lease_expiry(
     }
 }
 
-/// Returns the engine's pid if that process is NimsForest.
+/// Returns the engine's pid if that process is a released NimsForest.
 pub(super) fn nimsforest_pid(observed: &ObservedNodeState) -> Option<u32> {
     observed.nimsforest.runs.pid().filter(|pid| observed.engine.pid() == Some(*pid))
 }
 
-/// Asks the supervisor to replace the NimsForest process `pid` with the standby nats-server, and kills it if it still
+/// Asks the supervisor to replace the NimsForest process `pid` with a held one, and kills it if it still
 /// runs after `kill_delay`.
 #[expect(clippy::disallowed_methods, reason = "the delay is a grace period")]
 pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_delay: Duration) {

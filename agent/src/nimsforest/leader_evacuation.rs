@@ -1,15 +1,12 @@
-//! Moves the leaders of NimsForest's streams and consumers off the nodes whose servers are about to stop.
+//! Moves the leaders of NimsForest's streams and consumers off a node whose server is about to stop.
 //!
 //! A stopping server hands its leaderships over too, but at a moment when a webhook may be on its way to `RIVER`, and to a
-//! random follower. That can be the next active node, which would then have to pass them on one by one while webhooks wait.
-//!
-//! Each group gets one attempt, because a failed transfer needs a pause. A leader that stays costs only time,
-//! as [`super::plan`] checks them all before a start.
+//! random follower. Each group gets one attempt, because a failed transfer needs a pause.
 
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
-use forest_core::streams::{LeaderRefusal, choose_leader};
+use forest_core::streams::choose_leader;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult};
 use forest_jetstream::leadership::{GroupName, GroupReport, LeaderMover};
@@ -25,7 +22,15 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 const FOLLOWER_TIMEOUT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Moves the leaders off `stopping_nodes`, which are in the order of their stops, all at once. NimsForest must be idle, and
+/// The stop of a server.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ServerStop<'a> {
+    pub(super) node: &'a str,
+    /// The next active node, in a switchover. It is preferred as a leader.
+    pub(super) successor: Option<&'a str>,
+}
+
+/// Moves the leaders off the server that stops, all at once. NimsForest must be idle, and
 /// must not be fed.
 ///
 /// Only the transfer of `RIVER` can cost a webhook, so it comes last, with webhooks held. They stay held until the result
@@ -33,17 +38,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 pub(super) async fn evacuate_leaders(
     nats: &NatsClient,
     leaders: &LeaderMover,
-    stopping_nodes: &[&str],
+    stop: ServerStop<'_>,
     webhooks: &WebhookHandle,
 ) -> WebhookHold {
     let mut groups = vec![GroupName::consumer(HUMUS, DECOMPOSER)];
     for stream in HOLDER_MANAGED_STREAMS.into_iter().filter(|stream| *stream != RIVER) {
         groups.push(GroupName::stream(stream));
     }
-    join_all(groups.iter().map(|group| evacuate_group(nats, leaders, *group, stopping_nodes))).await;
+    join_all(groups.iter().map(|group| evacuate_group(nats, leaders, *group, stop))).await;
 
     let hold = webhooks.hold().await;
-    evacuate_group(nats, leaders, GroupName::stream(RIVER), stopping_nodes).await;
+    evacuate_group(nats, leaders, GroupName::stream(RIVER), stop).await;
     hold
 }
 
@@ -61,9 +66,9 @@ async fn evacuate_group(
     nats: &NatsClient,
     leaders: &LeaderMover,
     group: GroupName<'_>,
-    stopping_nodes: &[&str],
+    stop: ServerStop<'_>,
 ) {
-    match timeout(TRANSFER_TIMEOUT, transfer_once(nats, leaders, group, stopping_nodes)).await {
+    match timeout(TRANSFER_TIMEOUT, transfer_once(nats, leaders, group, stop)).await {
         Ok(Ok(())) => {}
         Ok(Err(err)) if err.is(NatsApiErrorKind::StreamNotFound) => {}
         Ok(Err(err)) => tracing::info!(?group, %err, "failed to move a leader before a stop"),
@@ -71,20 +76,24 @@ async fn evacuate_group(
     }
 }
 
-/// Asks the leader of `group` to step down if it is on one of `stopping_nodes`, and waits until another one responds.
+/// Asks the leader of `group` to step down if it is on the server that stops, and waits until another one responds.
 async fn transfer_once(
     nats: &NatsClient,
     leaders: &LeaderMover,
     group: GroupName<'_>,
-    stopping_nodes: &[&str],
+    stop: ServerStop<'_>,
 ) -> NatsResult<()> {
     let poller = Poller::new(FOLLOWER_TIMEOUT, POLL_INTERVAL);
     loop {
         let report = nats.group_report(group).await?;
-        if !stopping_nodes.contains(&report.group.leader.as_str()) {
+        let leader = report.group.leader.as_str();
+        // A restarted replica of `decomposer` briefly reports it as bound, so the next NimsForest must hear the leader first.
+        let belongs_on_successor =
+            group.consumer.is_some() && stop.successor.is_some_and(|node| node != leader);
+        if leader != stop.node && !belongs_on_successor {
             return Ok(());
         }
-        if let Some(successor) = choose_successor(&report, stopping_nodes) {
+        if let Some(successor) = choose_successor(&report, stop) {
             return leaders.transfer(nats, group, successor).await.map(drop);
         }
         if !poller.pause().await {
@@ -94,20 +103,13 @@ async fn transfer_once(
 }
 
 /// Returns a follower that keeps running and may lead. There is no time to ask the followers themselves.
-///
-/// If those are all suspect, the first of `stopping_nodes` to stop hands over to a later one. Its server would otherwise
-/// pick a follower at random.
-pub(super) fn choose_successor<'a>(report: &'a GroupReport, stopping_nodes: &[&str]) -> Option<&'a str> {
+pub(super) fn choose_successor<'a>(report: &'a GroupReport, stop: ServerStop<'_>) -> Option<&'a str> {
     if report.group.desired.is_some() {
         return None;
     }
-    let followers = report.followers().filter(|follower| !stopping_nodes.contains(&follower.node));
-    match choose_leader(followers, 0) {
-        Err(LeaderRefusal::Suspect) if stopping_nodes.first() == Some(&report.group.leader.as_str()) => {
-            choose_leader(report.followers(), 0).ok()
-        }
-        result => result.ok(),
-    }
+    let mut followers: Vec<_> = report.followers().filter(|follower| follower.node != stop.node).collect();
+    followers.sort_by_key(|follower| Some(follower.node) != stop.successor);
+    choose_leader(followers, 0).ok()
 }
 
 #[cfg(test)]
@@ -117,27 +119,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leader_moves_only_to_a_current_follower_that_keeps_running() {
+    fn leader_moves_to_the_successor_if_that_is_current_and_otherwise_to_another_follower() {
         let replicas =
             json!([{"name": "n2", "current": true}, {"name": "n3"}, {"name": "n4", "current": true}]);
         let mut report: GroupReport =
             serde_json::from_value(json!({"cluster": {"leader": "n1", "replicas": replicas}})).unwrap();
+        let stop = |node, successor| ServerStop { node, successor };
 
-        assert_eq!(choose_successor(&report, &["n1", "n2"]), Some("n4"));
-        assert_eq!(choose_successor(&report, &["n1", "n2", "n4"]), None);
+        assert_eq!(choose_successor(&report, stop("n1", Some("n4"))), Some("n4"));
+        assert_eq!(choose_successor(&report, stop("n1", Some("n3"))), Some("n2"));
+        assert_eq!(choose_successor(&report, stop("n2", None)), Some("n4"));
 
         report.group.desired = Some(json!({}));
-        assert_eq!(choose_successor(&report, &["n1"]), None);
-    }
-
-    #[test]
-    fn next_active_node_takes_over_rather_than_a_suspect_replica() {
-        let replicas = json!([{"name": "n2", "current": true}, {"name": "n3", "current": true}]);
-        let config = json!({"metadata": {"forest.suspect_replicas": "n2"}});
-        let report = json!({"cluster": {"leader": "n1", "replicas": replicas}, "config": config});
-        let report: GroupReport = serde_json::from_value(report).unwrap();
-
-        assert_eq!(choose_successor(&report, &["n1", "n3"]), Some("n3"));
-        assert_eq!(choose_successor(&report, &["n3", "n1"]), None);
+        assert_eq!(choose_successor(&report, stop("n1", None)), None);
     }
 }

@@ -43,9 +43,6 @@ pub struct LeaderLease {
     /// The node that should acquire NimsForest's leader lease after its release.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub successor: String,
-    /// Whether the holder is replacing its standby server with NimsForest, which is not operational yet.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_starting: bool,
     /// Whether the lease was released because the previous holder is shutting down. The successor must not rely on that
     /// node's server, although it still responds.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -54,9 +51,6 @@ pub struct LeaderLease {
     /// set with fewer than three nodes, because they cannot distinguish a dead holder from a network partition.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub failover_disabled: bool,
-    /// A node that the others should make meta leader once, because a new leader snapshots the meta group's state.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub requested_meta_leader: String,
     /// Number of events that NimsForest had not finished at this write. A successor reports them if it is the last.
     #[serde(skip_serializing_if = "is_zero")]
     pub unfinished_events: u64,

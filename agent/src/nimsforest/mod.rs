@@ -10,11 +10,10 @@
 //!   meta group ────┘
 //! ```
 //!
-//! Every node runs a standby server on its store. On the node that holds the leader lease ([`lease`]), NimsForest
-//! replaces that server once [`plan`] allows it. By then the consumers of previous runs are deleted, nothing is
-//! bound to `decomposer`, and the standby server has transferred its leaderships ([`streams`]). Whenever NimsForest
-//! exits, the standby server returns and the cycle repeats. Once it runs, the leaders of the streams that it writes to
-//! return to its node (`output_leaders`).
+//! Every node runs NimsForest, held: its server is a member of the cluster, and its application waits. On the node that
+//! holds the leader lease ([`lease`]), it is released once [`plan`] allows it. By then the consumers of previous runs are
+//! deleted, and nothing is bound to `decomposer` ([`streams`]). Whenever NimsForest exits, a held one follows and the
+//! cycle repeats. Once it runs, the leaders of the streams that it writes to move to its node (`output_leaders`).
 //!
 //! Its events stay in a [`queue`] until it has finished them, which only its `internals` show. The [`operator`] can list and
 //! replay them. A [`planned_stop`] waits for
@@ -27,7 +26,6 @@ pub(crate) mod fence;
 pub mod forest_yaml;
 mod installed_config;
 mod internals;
-mod leader_announcement;
 mod leader_evacuation;
 pub mod lease;
 pub(crate) mod operator;
@@ -42,7 +40,6 @@ pub(crate) mod queue;
 pub mod run_tracking;
 pub(crate) mod shutdown;
 pub mod stale_routes;
-mod startup_requests;
 mod stop_preparation;
 pub(crate) mod store_sync;
 pub mod stream_status;

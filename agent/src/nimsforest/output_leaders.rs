@@ -1,9 +1,8 @@
 //! Keeps the leaders of NimsForest's output streams, `HUMUS` and `KV_SOIL`, on the active node.
 //!
-//! A change of either leader drops the write in flight, which repeats a batch of events or leaves a task out of `KV_SOIL`. At
-//! 30 webhooks a second, 3 of 3 rolling restarts and 4 of 7 deaths of a standby dropped one while a standby was the leader.
-//! With the leaders on the active node, 0 of 11 stops of a standby did. They are elsewhere after each start (see [`super::plan`]), and can be
-//! after an election.
+//! A change of either leader drops the write in flight, which repeats a batch of events or leaves a task out of `KV_SOIL`. The stop
+//! or death of a standby would cause one if it led. A switchover hands the leaders to the successor, but an election may
+//! put them anywhere.
 //!
 //! ```text
 //!   watch ──► pause feeding ──► wait until NimsForest is idle ──► transfer ──► resume feeding ──► watch
@@ -11,7 +10,7 @@
 //! ```
 //!
 //! A standby node that still leads one of the streams asks for a transfer before a planned stop. If the active node has
-//! no replica, which takes more than three nodes, another standby becomes the leader. The same pause also serves to move
+//! no replica, which takes more than five nodes, another standby becomes the leader. The same pause also serves to move
 //! the leader of `RIVER` off that node ([`super::leader_evacuation`]).
 
 use std::collections::BTreeSet;
@@ -31,7 +30,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::internals;
-use super::leader_evacuation::{evacuate_leaders, leads_input};
+use super::leader_evacuation::{ServerStop, evacuate_leaders, leads_input};
 use super::stream_status::StreamStatus;
 use super::streams::{self, HUMUS, SOIL};
 use crate::config::AgentSettings;
@@ -50,7 +49,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum wait for a new leader. A transfer takes milliseconds, but the election after a failed one takes up to 9 s.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum time by which the transfer delays the stop of a standby server.
+/// Maximum time by which the transfer delays the stop of a standby.
 const STOP_DELAY_LIMIT: Duration = IDLE_TIMEOUT.saturating_add(ELECTION_TIMEOUT);
 /// Number of failed queries that a stopping node repeats. Without a quorum, none would succeed.
 const MAX_QUERY_RETRIES: u32 = 2;
@@ -206,7 +205,15 @@ impl<'a> OutputLeaderKeeper<'a> {
         }
 
         if let Some(node) = stopping_node.filter(|_| result.is_ok()) {
-            drop(evacuate_leaders(nats, &self.leaders, &[node], &nimsforest.webhooks).await);
+            drop(
+                evacuate_leaders(
+                    nats,
+                    &self.leaders,
+                    ServerStop { node, successor: None },
+                    &nimsforest.webhooks,
+                )
+                .await,
+            );
         }
         result
     }
@@ -252,7 +259,7 @@ async fn transfer_leader(
     Ok(())
 }
 
-/// Asks the active node to take the leaders of NimsForest's streams off this node's standby server, which is about to stop.
+/// Asks the active node to take the leaders of NimsForest's streams off this standby's server, which is about to stop.
 ///
 /// It does nothing on any other node, and takes at most 30 seconds. A failure is logged, and does not prevent the stop.
 pub(crate) async fn hand_over_before_stop(

@@ -1,6 +1,10 @@
 //! Tracks the nodes that must become meta leader once, so that they snapshot the meta group's state. These are nodes
-//! that held the only replica of a stream that has since been scaled up. [`plan`](super::plan) explains why this
-//! matters. This module does no I/O.
+//! that held the only replica of a stream that has since been scaled up. This module does no I/O.
+//!
+//! A restarted server replays from its last meta snapshot. It takes one once a minute, when it becomes leader, and on
+//! shutdown unless it is a leader that is catching up a follower. If its snapshot shows it holding the only replica of a
+//! stream, it briefly leads that stream although other replicas now exist. It then appends new messages to its own replica
+//! without the ones that it has missed. Acknowledged messages are lost if that replica is used later (seen with 2.12.8).
 
 use std::collections::{BTreeMap, BTreeSet};
 

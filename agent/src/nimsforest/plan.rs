@@ -1,19 +1,15 @@
 //! Chooses this node's next action, so that NimsForest runs on exactly one node of the forest. This module does no I/O.
 //!
 //! ```text
-//!  standby ──► acquire the lease ──► prepare: clean up, move leaders, … ──► start NimsForest ──► supervise it
-//!      ▲                                ▲                                          │
-//!      └── release the lease ◄──────────┴──── NimsForest exited or must stop ◄─────┘
+//!  held ──► acquire the lease ──► prepare: clean up, move replicas ──► release NimsForest ──► supervise it
+//!    ▲                               ▲                                          │
+//!    └── release the lease ◄─────────┴───── NimsForest exited or must stop ◄────┘
 //! ```
-//!
-//! While the lease of a dead holder runs out, one standby node already transfers its leaderships, so that it can start
-//! NimsForest as soon as it has the lease. A holder whose agent shuts down releases the lease to that same node.
 //!
 //! The rules prevent the conditions under which NimsForest crashes or loses messages:
 //!
 //! - It never starts while another instance runs, or on a node that is not a current member of the meta group.
-//! - It starts only after its old consumers have been deleted and the standby server has transferred its leaderships.
-//!   `output_leaders` takes two of them back afterwards. A leadership stays if no available peer has an intact replica.
+//! - It starts only after its old consumers have been deleted, and its streams have leaders.
 //! - Only the lease holder deletes consumers or changes replicas.
 //! - No stream loses a replica while NimsForest runs, and the streams that it writes to gain none.
 //! - `decomposer` is never deleted, and no server is peer-removed.
@@ -23,28 +19,31 @@ use std::time::Duration;
 
 use forest_core::nats::meta_voters::MetaVoters;
 pub use forest_core::streams::MIN_NODES_FOR_FAILOVER;
-use forest_core::streams::{LeaderRefusal, StreamInventory};
 use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
 use forest_jetstream::system::MetaGroup;
 
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 use crate::nimsforest::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
 use crate::nimsforest::stream_status::StreamStatus;
-use crate::nimsforest::streams::{HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL};
+use crate::nimsforest::streams::{HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, SOIL};
 
 /// Number of failed starts of NimsForest after which another node takes over.
 pub const MAX_FAILED_STARTS: u32 = 6;
-/// Time after a lease's expiry during which only the preferred successor, which has prepared for it, acquires it.
+/// Time after a lease's expiry during which only the preferred successor acquires it.
 const SUCCESSOR_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The streams that NimsForest writes to.
+const OUTPUT_STREAMS: [&str; 2] = [HUMUS, SOIL];
+/// The most replicas that a stream can have. A replica is certain to reach a node only if every node gets one.
+const MAX_REPLICAS: usize = 5;
 
-/// Which process serves the node's JetStream store: NimsForest, the standby nats-server, or none.
+/// The state of the process that serves the node's JetStream store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunningEngineKind {
-    /// Neither NimsForest nor the standby nats-server responds on this node.
+    /// No server responds on this node.
     Nothing,
-    /// The standby server: a plain nats-server that runs while NimsForest is on another node.
+    /// The server responds, and NimsForest's application has not been released.
     Standby,
-    /// NimsForest itself, with its embedded NATS server, runs on this node.
+    /// NimsForest has been released.
     Nimsforest,
 }
 
@@ -57,7 +56,7 @@ pub struct FailoverInputs<'a> {
     pub nodes: &'a BTreeSet<String>,
     /// The leaving node, while it may still hold data that must be moved.
     pub leaving_node: Option<&'a str>,
-    /// Whether NimsForest or the standby nats-server is running on this node.
+    /// The state of the engine process on this node.
     pub process: RunningEngineKind,
     /// State of the leader lease, which says which node may run NimsForest.
     pub lease_state: &'a LeaderLeaseState,
@@ -73,12 +72,12 @@ pub struct FailoverInputs<'a> {
     /// because the meta leader reports a silent server as current for more than ten seconds.
     pub down_nodes: &'a BTreeSet<String>,
     /// NimsForest's streams and consumers, and the leader lease stream. Other nodes than the lease holder query them
-    /// only while the holder is down.
+    /// only to choose a successor.
     pub contents: Option<&'a NimsforestStreamAndConsumerState>,
-    /// The reports of the servers on their own replicas of those streams, if a leader may have to be chosen.
-    pub replicas: Option<&'a StreamInventory>,
-    /// Whether a transfer should still wait for a replica that counts as current but lacks the newest messages.
-    pub awaits_copies: bool,
+    /// Whether NimsForest has finished its start on this node. An election before that would make its trees fail.
+    pub has_started: bool,
+    /// A node that must [become meta leader once](super::pending_leaders).
+    pub pending_meta_leader: Option<&'a str>,
     /// Number of consecutive failed runs of NimsForest on this node.
     pub failed_starts: u32,
     /// Whether a planned stop of NimsForest should still wait for meta leadership to move away.
@@ -102,7 +101,7 @@ pub enum NimsforestFailoverAction {
     Wait(FailoverWaitReason),
     /// Acquire the leader lease, which allows this node to run NimsForest.
     AcquireLease,
-    /// Stop NimsForest and replace it with the standby server.
+    /// Stop NimsForest and replace it with a held one.
     Stop(NimsforestStopReason),
     /// Release NimsForest's leader lease to the named successor.
     ReleaseLease(String),
@@ -110,25 +109,14 @@ pub enum NimsforestFailoverAction {
     CreateStreams(usize),
     /// Delete the JetStream consumers left by previous runs of NimsForest.
     DeleteOldConsumers,
-    /// Transfer leadership of a Raft group to the named server.
-    TransferLeader(RaftGroupId, String),
+    /// Transfer meta leadership to the named server.
+    TransferMetaLeader(String),
     /// Take streams one step towards these goals.
     MoveReplicas(ReplicaGoals),
-    /// Replace the standby nats-server on this node with NimsForest.
+    /// Release NimsForest on this node.
     Start,
     /// Let the agent finish its shutdown, because there is no lease that it can hand over.
     FinishShutdown,
-}
-
-/// A Raft group whose leadership can be transferred.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum RaftGroupId {
-    /// The JetStream meta group.
-    Meta,
-    /// The Raft group of the named stream.
-    Stream(String),
-    /// `decomposer`, NimsForest's only permanent consumer.
-    Decomposer,
 }
 
 /// The reason that NimsForest failover is waiting.
@@ -143,23 +131,19 @@ pub enum FailoverWaitReason {
     HolderUnresponsive(String),
     /// An operation on NimsForest's streams keeps it stopped.
     Suspended,
-    /// The standby server on this node does not respond yet.
+    /// The server on this node does not respond yet.
     StandbyStarting,
     /// This node is not a current member of the meta group, or the meta group has no leader.
     MetaGroup,
     /// The named node should acquire NimsForest's leader lease instead of this node.
     PreferredNode(String),
-    /// Meta leadership must move to another server before this one stops.
-    MetaLeaderTransfer,
     /// Streams and consumers that are only in this server's memory must move before it stops.
     MemoryStateMove,
     /// The named stream has no leader, has a lagging replica, or is being changed.
     StreamUnsettled(String),
-    /// The replica of the named stream that should take over lacks the newest messages.
-    ReplicaCopy(String),
-    /// A subscriber is still bound to NimsForest's `decomposer` consumer.
+    /// NimsForest's `decomposer` consumer has no leader, or a subscriber is still bound to it.
     DecomposerBound,
-    /// No other node is current in the meta group and could take over a leadership.
+    /// No other node is current in the meta group.
     NoPeerAvailable,
     /// The witness is still in the meta group. A replica placed on it would be lost when it is removed.
     WitnessRemoval,
@@ -199,20 +183,41 @@ pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAc
         action => action,
     };
 
-    let is_leader = inputs.group.is_some_and(|group| group.leader == inputs.local_node)
-        && current_peers(inputs).next().is_some();
-    match action {
+    let is_planned_stop = matches!(
+        action,
         NimsforestFailoverAction::Stop(
-            NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaChange,
-        ) if is_leader && inputs.awaits_leader_transfer => {
-            NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
-        }
-        action => action,
+            NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaChange
+        )
+    );
+    if is_planned_stop
+        && inputs.awaits_leader_transfer
+        && let Some(transfer) = give_up_meta_leadership(inputs)
+    {
+        return transfer;
     }
+    action
+}
+
+/// Returns the transfer of meta leadership off this node, if it has it and a peer could take it.
+fn give_up_meta_leadership(inputs: &FailoverInputs<'_>) -> Option<NimsforestFailoverAction> {
+    inputs.group.filter(|group| group.leader == inputs.local_node)?;
+    let peer = current_peers(inputs).min_by_key(|node| Some(node.as_str()) == inputs.promote_target)?;
+    Some(NimsforestFailoverAction::TransferMetaLeader(peer.clone()))
+}
+
+/// Returns the action of an active node whose streams are in order. It keeps meta leadership elsewhere, so that neither its
+/// death nor its stop needs an election for that.
+fn place_meta_leader(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
+    let transfer = match inputs.pending_meta_leader {
+        _ if !inputs.has_started => None,
+        Some(node) => Some(NimsforestFailoverAction::TransferMetaLeader(node.to_owned())),
+        None => give_up_meta_leadership(inputs),
+    };
+    transfer.unwrap_or(NimsforestFailoverAction::Idle)
 }
 
 /// Returns the action of a node whose agent is shutting down. The holder switches over if the other nodes have a quorum
-/// without it. It releases the lease through its standby server, which runs only after NimsForest has exited.
+/// without it. It releases the lease through the held process that follows NimsForest.
 fn plan_shutdown(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     let is_held = *inputs.lease_state == LeaderLeaseState::Held;
     // The lease still names this node after a release that failed.
@@ -245,11 +250,18 @@ fn plan_shutdown(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     }
 }
 
-/// Returns the node that should succeed `holder`. It is the last current node, because the first standby node usually
-/// leads the meta group and would have to transfer that leadership.
+/// Returns the node that should succeed `holder`. It is the last current node with replicas of NimsForest's output, because
+/// the first standby node usually leads the meta group.
 fn preferred_successor<'a>(inputs: &FailoverInputs<'a>, holder: &str) -> Option<&'a String> {
     let group = inputs.group?;
-    inputs.nodes.iter().rfind(|node| *node != holder && group.has_current_member(node))
+    let candidates = inputs.nodes.iter().filter(|node| *node != holder && group.has_current_member(node));
+    candidates.max_by_key(|node| has_output_replicas(inputs, node))
+}
+
+/// Returns whether `node` has a replica of each stream that NimsForest writes to, as far as that is known.
+fn has_output_replicas(inputs: &FailoverInputs<'_>, node: &str) -> bool {
+    let mut outputs = OUTPUT_STREAMS.iter().filter_map(|name| inputs.contents?.stream(name));
+    outputs.all(|stream| stream.has_replica_on(node))
 }
 
 fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
@@ -267,10 +279,9 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction
         {
             NimsforestFailoverAction::Stop(NimsforestStopReason::LeaseHeldByOther(node.clone()))
         }
-        LeaderLeaseState::HeldByOther(node) if inputs.down_nodes.contains(node) => {
-            plan_succession(inputs, node)
+        LeaderLeaseState::HeldByOther(node) => {
+            NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(node.clone()))
         }
-        LeaderLeaseState::HeldByOther(node) => plan_standby(inputs, node),
         // A leaving holder releases the lease itself. A dead one stops counting as leaving once the operator declares
         // it dead.
         LeaderLeaseState::HolderUnresponsive(node)
@@ -297,56 +308,6 @@ fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction
         }
         LeaderLeaseState::Available | LeaderLeaseState::HolderUnresponsive(_) => check_may_acquire(inputs)
             .map_or_else(NimsforestFailoverAction::Wait, |()| NimsforestFailoverAction::AcquireLease),
-    }
-}
-
-/// Returns the action of a standby node while the lease of `holder`, which is down, runs out. The preferred successor
-/// transfers its leaderships. That is harmless even if NimsForest still runs on the holder.
-fn plan_succession(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailoverAction {
-    let is_successor = inputs.process == RunningEngineKind::Standby
-        && preferred_successor(inputs, holder).is_some_and(|node| node == inputs.local_node);
-    if is_successor
-        && let Some(group) = inputs.group
-        && let Some(contents) = inputs.contents
-        && let Err(action) = transfer_leaderships(inputs, group, contents)
-    {
-        return action;
-    }
-    NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()))
-}
-
-/// Returns the action of a standby node. The first current node that neither runs NimsForest nor is about to manages meta
-/// leadership. It moves leadership from those two to itself, or temporarily to the node named in the lease.
-///
-/// A restarted server replays from its last meta snapshot. It takes a snapshot once a minute, when it becomes leader,
-/// and on shutdown unless it is a leader that is catching up a follower. If its snapshot shows it holding the only
-/// replica of a stream, it briefly leads that stream although other replicas now exist. It then appends new messages to
-/// its own replica without the ones that it has missed. Acknowledged messages are lost if that replica is used later
-/// (seen with nats-server 2.12.8).
-fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> NimsforestFailoverAction {
-    let standby_wait = NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
-    if inputs.process != RunningEngineKind::Standby {
-        return standby_wait;
-    }
-    let Some(group) = inputs.group else {
-        return standby_wait;
-    };
-    let is_promoted = |node: &str| inputs.promote_target == Some(node);
-    let others = inputs.nodes.iter().filter(|node| *node != holder && group.has_current_member(node));
-    if others.min_by_key(|node| is_promoted(node)).is_none_or(|first| first != inputs.local_node) {
-        return standby_wait;
-    }
-
-    let requested_leader =
-        inputs.lease.map(|lease| &lease.requested_meta_leader).filter(|node| group.has_current_member(node));
-    match requested_leader {
-        Some(node) if group.leader != *node => {
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, node.clone())
-        }
-        None if group.leader == holder || (is_promoted(&group.leader) && !is_promoted(inputs.local_node)) => {
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, inputs.local_node.to_owned())
-        }
-        _ => standby_wait,
     }
 }
 
@@ -422,12 +383,15 @@ fn choose_successor(inputs: &FailoverInputs<'_>) -> Option<String> {
     let is_leaving = !inputs.nodes.contains(inputs.local_node);
     let is_unsuitable = is_leaving
         || (inputs.failed_starts >= MAX_FAILED_STARTS && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER);
-    if is_unsuitable { current_peers(inputs).next().cloned() } else { None }
+    if !is_unsuitable {
+        return None;
+    }
+    current_peers(inputs).min_by_key(|node| !has_output_replicas(inputs, node)).cloned()
 }
 
 fn plan_as_holder(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     match (inputs.process, choose_successor(inputs)) {
-        // NimsForest may be about to start, or may not have exited yet.
+        // NimsForest may not have exited yet.
         (RunningEngineKind::Nothing, _) => {
             NimsforestFailoverAction::Wait(FailoverWaitReason::StandbyStarting)
         }
@@ -468,21 +432,24 @@ fn plan_while_running(inputs: &FailoverInputs<'_>) -> NimsforestFailoverAction {
     if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER || inputs.leaving_node.is_some() {
         return move_misplaced_replicas(inputs, contents).err().unwrap_or(NimsforestFailoverAction::Idle);
     }
-    if current_peers(inputs).count() + 1 < MIN_NODES_FOR_FAILOVER || has_witness(inputs) {
+    if has_witness(inputs) {
         return NimsforestFailoverAction::Idle;
+    }
+    if current_peers(inputs).count() + 1 < MIN_NODES_FOR_FAILOVER {
+        return place_meta_leader(inputs);
     }
 
     // A scale-up drops the writes that arrive at that moment. Publishers repeat theirs, but NimsForest does not.
-    let must_stop = |goals: &ReplicaGoals| {
-        contents.decomposer.is_some() && [HUMUS, SOIL].iter().any(|name| goals.contains_key(*name))
-    };
-    match plan_scale_up(contents) {
-        Some(NimsforestFailoverAction::MoveReplicas(goals))
-            if must_stop(&goals) && !inputs.has_scale_up_failed =>
-        {
-            NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
-        }
-        action => action.unwrap_or(NimsforestFailoverAction::Idle),
+    let scale_up = scale_up_goals(contents);
+    let changes_output = OUTPUT_STREAMS.iter().any(|name| scale_up.contains_key(*name))
+        || !output_goals(inputs, contents).is_empty();
+    if changes_output && contents.decomposer.is_some() && !inputs.has_scale_up_failed {
+        return NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange);
+    }
+    if scale_up.is_empty() {
+        place_meta_leader(inputs)
+    } else {
+        NimsforestFailoverAction::MoveReplicas(scale_up)
     }
 }
 
@@ -500,40 +467,58 @@ fn has_witness(inputs: &FailoverInputs<'_>) -> bool {
     inputs.group.is_some_and(|group| group.members.iter().any(|member| member.name.starts_with("w-")))
 }
 
-/// Returns the action that scales up the under-replicated streams.
-fn plan_scale_up(contents: &NimsforestStreamAndConsumerState) -> Option<NimsforestFailoverAction> {
+/// Returns the goals that scale up the under-replicated streams.
+fn scale_up_goals(contents: &NimsforestStreamAndConsumerState) -> ReplicaGoals {
     let goal = ReplicaGoal::with_count(ReplicaCountGoal::Exactly(MIN_NODES_FOR_FAILOVER));
     let under_replicated = contents.streams.iter().filter(|stream| stream.replicas < MIN_NODES_FOR_FAILOVER);
     let mut goals: ReplicaGoals =
         under_replicated.map(|stream| (stream.name.clone(), goal.clone())).collect();
-    if goals.is_empty() {
-        return None;
-    }
 
     // The lease stream comes first, because failover depends on it.
     if goals.contains_key(LEASE_STREAM) {
         goals.retain(|name, _| name == LEASE_STREAM);
     }
-    Some(NimsforestFailoverAction::MoveReplicas(goals))
+    goals
 }
 
-/// Returns the scale-up that should precede a start of NimsForest, if one is due and possible.
+/// Returns the goals that give this node a replica of each stream that NimsForest writes to. The mover adds replicas until
+/// one lands here, and then drops the surplus, so every node must be able to take one.
+fn output_goals(inputs: &FailoverInputs<'_>, contents: &NimsforestStreamAndConsumerState) -> ReplicaGoals {
+    if inputs.nodes.len() > MAX_REPLICAS || current_peers(inputs).count() + 1 < inputs.nodes.len() {
+        return ReplicaGoals::new();
+    }
+
+    let is_misplaced = |stream: &&StreamStatus| {
+        let has_surplus =
+            stream.replicas > MIN_NODES_FOR_FAILOVER && inputs.process == RunningEngineKind::Standby;
+        stream.leader.is_some() && (has_surplus || !stream.has_replica_on(inputs.local_node))
+    };
+    let goal =
+        ReplicaGoal::with_count(ReplicaCountGoal::Exactly(MIN_NODES_FOR_FAILOVER)).led_by(inputs.local_node);
+    let misplaced = OUTPUT_STREAMS.iter().filter_map(|name| contents.stream(name)).filter(is_misplaced);
+    misplaced.map(|stream| (stream.name.clone(), goal.clone())).collect()
+}
+
+/// Returns the change of replicas that should precede a start of NimsForest, if one is due and possible.
 pub(super) fn scale_up_before_start(inputs: &FailoverInputs<'_>) -> Option<NimsforestFailoverAction> {
-    let is_possible =
-        inputs.leaving_node.is_none() && current_peers(inputs).count() + 1 >= MIN_NODES_FOR_FAILOVER;
-    if !is_possible {
+    if inputs.leaving_node.is_some() || current_peers(inputs).count() + 1 < MIN_NODES_FOR_FAILOVER {
         return None;
     }
-    plan_scale_up(inputs.contents?)
+
+    let contents = inputs.contents?;
+    let mut goals = scale_up_goals(contents);
+    if goals.is_empty() {
+        goals = output_goals(inputs, contents);
+    }
+    if goals.is_empty() { None } else { Some(NimsforestFailoverAction::MoveReplicas(goals)) }
 }
 
-/// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the failover action for the
+/// Checks the preconditions for releasing NimsForest. `Err` holds the failover action for the
 /// first unmet one.
 fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, NimsforestFailoverAction> {
-    let group = inputs
-        .group
-        .filter(|group| group.has_current_member(inputs.local_node))
-        .ok_or(NimsforestFailoverAction::Wait(FailoverWaitReason::MetaGroup))?;
+    if !inputs.group.is_some_and(|group| group.has_current_member(inputs.local_node)) {
+        return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::MetaGroup));
+    }
     let contents = inputs.contents.ok_or(NimsforestFailoverAction::Wait(FailoverWaitReason::StateUnknown))?;
 
     let has_failover = inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER;
@@ -558,29 +543,17 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<NimsforestFailoverAction, N
     if !contents.observers.is_empty() {
         return Err(NimsforestFailoverAction::DeleteOldConsumers);
     }
-    if contents.decomposer.as_ref().is_some_and(|decomposer| decomposer.bound) {
+    if contents.decomposer.as_ref().is_some_and(|decomposer| !decomposer.is_free()) {
         // The controller closes the routes to a dead holder meanwhile, which unbinds the consumer.
         return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound));
     }
     move_misplaced_replicas(inputs, contents)?;
-
-    if !has_failover {
-        // If the witness is the only other member, it becomes leader during the swap.
-        if group.leader == inputs.local_node
-            && let Some(successor) = current_peers(inputs).next()
-        {
-            return Err(NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, successor.clone()));
-        }
-        return Ok(NimsforestFailoverAction::Start);
-    }
 
     if inputs.awaits_scale_up
         && let Some(action) = scale_up_before_start(inputs)
     {
         return Err(action);
     }
-    transfer_leaderships(inputs, group, contents)?;
-    scale_down_degraded_river(inputs, group, contents)?;
     Ok(NimsforestFailoverAction::Start)
 }
 
@@ -603,135 +576,6 @@ fn move_misplaced_replicas(
 /// Returns the goal that leaves a stream with one replica, on `node`.
 pub(crate) fn single_replica_on(node: &str) -> ReplicaGoal {
     ReplicaGoal::with_count(ReplicaCountGoal::Exactly(1)).led_by(node)
-}
-
-/// Returns the nodes that have a replica of `stream`.
-fn replica_nodes(stream: &StreamStatus) -> impl Iterator<Item = &String> {
-    stream.leader.iter().chain(stream.followers.iter().map(|(node, _)| node))
-}
-
-/// Returns whether the plan of the standby server on `local_node` may have to choose the leader of a stream.
-pub(super) fn depends_on_replicas(
-    local_node: &str,
-    contents: &NimsforestStreamAndConsumerState,
-    down_nodes: &BTreeSet<String>,
-) -> bool {
-    let mut replicated = contents.streams.iter().filter(|stream| stream.replicas > 1);
-    leads_decomposer(local_node, contents)
-        || replicated.any(|stream| {
-            stream.leader.as_deref() == Some(local_node)
-                || (stream.name == RIVER
-                    && replica_nodes(stream)
-                        .any(|node| down_nodes.contains(node) || !stream.has_current_replica_on(node)))
-        })
-}
-
-fn leads_decomposer(node: &str, contents: &NimsforestStreamAndConsumerState) -> bool {
-    contents.decomposer.as_ref().is_some_and(|decomposer| decomposer.leader.as_deref() == Some(node))
-}
-
-/// Returns the peers that can take over this server's leaderships. Those with a replica of `RIVER` come first.
-fn receiving_peers<'a>(
-    inputs: &'a FailoverInputs<'_>,
-    contents: &NimsforestStreamAndConsumerState,
-) -> Vec<&'a str> {
-    let mut peers: Vec<_> = current_peers(inputs).map(String::as_str).collect();
-    peers.sort_by_key(|node| !contents.stream(RIVER).is_some_and(|river| river.has_replica_on(node)));
-    peers
-}
-
-/// Returns the peer that should lead `stream`, or `None` if waiting would not make any of them fit. `Err` holds the wait.
-fn choose_stream_leader<'a>(
-    inputs: &FailoverInputs<'_>,
-    stream: &StreamStatus,
-    peers: &[&'a str],
-) -> Result<Option<&'a str>, NimsforestFailoverAction> {
-    let reason = match stream.choose_leader(peers.iter().copied(), inputs.replicas) {
-        Ok(peer) => return Ok(Some(peer)),
-        Err(LeaderRefusal::NotCurrent) => FailoverWaitReason::StreamUnsettled(stream.name.clone()),
-        Err(LeaderRefusal::Incomplete) if inputs.awaits_copies => {
-            FailoverWaitReason::ReplicaCopy(stream.name.clone())
-        }
-        Err(LeaderRefusal::Incomplete | LeaderRefusal::Suspect | LeaderRefusal::NoCandidate) => {
-            return Ok(None);
-        }
-    };
-    Err(NimsforestFailoverAction::Wait(reason))
-}
-
-/// Transfers the leaderships off this server, which is about to stop briefly. One that no peer may take stays here, and
-/// continues on NimsForest's embedded server. `Err` holds the next action.
-fn transfer_leaderships(
-    inputs: &FailoverInputs<'_>,
-    group: &MetaGroup,
-    contents: &NimsforestStreamAndConsumerState,
-) -> Result<(), NimsforestFailoverAction> {
-    let transfer =
-        |raft_group, peer: &str| Err(NimsforestFailoverAction::TransferLeader(raft_group, peer.to_owned()));
-
-    let peers = receiving_peers(inputs, contents);
-    let Some(first_peer) = peers.first() else {
-        return Err(NimsforestFailoverAction::Wait(FailoverWaitReason::NoPeerAvailable));
-    };
-    if group.leader == inputs.local_node {
-        return transfer(RaftGroupId::Meta, first_peer);
-    }
-
-    for stream in &contents.streams {
-        if stream.leader.as_deref() == Some(inputs.local_node)
-            && let Some(peer) = choose_stream_leader(inputs, stream, &peers)?
-        {
-            return transfer(RaftGroupId::Stream(stream.name.clone()), peer);
-        }
-    }
-
-    // A consumer's leader delivers from its own replica of the stream.
-    if leads_decomposer(inputs.local_node, contents)
-        && let Some(humus) = contents.stream(HUMUS).filter(|humus| humus.replicas > 1)
-        && let Some(peer) = choose_stream_leader(inputs, humus, &peers)?
-    {
-        return transfer(RaftGroupId::Decomposer, peer);
-    }
-    Ok(())
-}
-
-/// Describes each stream that this server still leads at the start of NimsForest, because the other replicas are damaged.
-pub(super) fn describe_kept_leaderships(inputs: &FailoverInputs<'_>) -> Vec<String> {
-    let Some(contents) = inputs.contents else { return Vec::new() };
-    let peers = receiving_peers(inputs, contents);
-
-    let mut descriptions = Vec::new();
-    for stream in contents.streams.iter().filter(|stream| stream.leader.as_deref() == Some(inputs.local_node))
-    {
-        if let Err(refusal @ (LeaderRefusal::Suspect | LeaderRefusal::Incomplete)) =
-            stream.choose_leader(peers.iter().copied(), inputs.replicas)
-        {
-            descriptions.push(format!("the leader of {} stays on this node, because {refusal}", stream.name));
-        }
-    }
-    descriptions
-}
-
-/// Scales `RIVER` down to its replica on a peer if a node with a replica is down, so that creating a consumer needs no
-/// election. It keeps its replicas if that one would be damaged. `Err` holds the next action.
-fn scale_down_degraded_river(
-    inputs: &FailoverInputs<'_>,
-    group: &MetaGroup,
-    contents: &NimsforestStreamAndConsumerState,
-) -> Result<(), NimsforestFailoverAction> {
-    let Some(river) = contents.stream(RIVER).filter(|stream| stream.replicas > 1) else { return Ok(()) };
-    if replica_nodes(river).all(|node| group.has_current_member(node)) {
-        return Ok(());
-    }
-
-    let Some(peer) = choose_stream_leader(inputs, river, &receiving_peers(inputs, contents))? else {
-        return Ok(());
-    };
-    if river.leader.as_deref() != Some(peer) {
-        let raft_group = RaftGroupId::Stream(RIVER.to_owned());
-        return Err(NimsforestFailoverAction::TransferLeader(raft_group, peer.to_owned()));
-    }
-    Err(NimsforestFailoverAction::MoveReplicas([(RIVER.to_owned(), single_replica_on(peer))].into()))
 }
 
 #[cfg(test)]

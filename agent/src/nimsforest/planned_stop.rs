@@ -17,7 +17,7 @@ use forest_jetstream::leadership::LeaderMover;
 use tokio::time::{Instant, timeout};
 
 use super::fence::stop_nimsforest;
-use super::leader_evacuation::evacuate_leaders;
+use super::leader_evacuation::{ServerStop, evacuate_leaders};
 use super::{internals, streams};
 use crate::context::NodeContext;
 use crate::node::DesiredRunSender;
@@ -103,11 +103,11 @@ async fn prepare_next_start(
     }
 
     let NextStart::Switchover(successor) = next_start else { return None };
-    let stopping_nodes = [context.settings.node.as_str(), successor];
-    Some(evacuate_leaders(&nats, &LeaderMover::default(), &stopping_nodes, &nimsforest.webhooks).await)
+    let stop = ServerStop { node: context.settings.node.as_str(), successor: Some(successor) };
+    Some(evacuate_leaders(&nats, &LeaderMover::default(), stop, &nimsforest.webhooks).await)
 }
 
-/// Holds the webhooks that need the engine process `pid`, which may also be a standby server, and waits for the running
+/// Holds the webhooks that need the engine process `pid`, which may also be held, and waits for the running
 /// ones. The caller must stop that process afterwards.
 pub(crate) async fn hold_webhooks_until_exit(webhooks: &WebhookHandle, pid: u32) {
     keep_until_exit(pid, webhooks.hold().await);

@@ -1,5 +1,6 @@
 //! Finds the random client port of each NimsForest process. It asks only the local server, so lease renewal and the
-//! client proxy learn the port within a fraction of a second even while a peer is down.
+//! client proxy learn the port within a fraction of a second even while a peer is down. It then proves that the hold works,
+//! and waits until the server may have clients.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -8,54 +9,89 @@ use forest_basics::wait::Poller;
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use tokio::sync::watch;
 
-use super::fence::nimsforest_pid;
+use super::internals::CLIENT_NAME;
 use super::watchdog::wait_for;
 use crate::config::AgentSettings;
-use crate::membership::client_gate::varz_once_listening;
+use crate::membership::client_gate::{varz_once_listening, wait_until_caught_up};
 use crate::nimsforest::client_port;
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{ClientProxyTarget, ObservedNodeState};
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which a held process is watched. An application that is not held connects within milliseconds of its server's start.
+const HOLD_PROOF_PERIOD: Duration = Duration::from_secs(2);
 
-/// Keeps [`NimsforestFailoverStatus::client_target`] up to date until the agent exits.
+/// Follows each NimsForest process until the agent exits, and publishes the results on `status_tx`.
 pub(super) async fn run_port_discovery(
     settings: &AgentSettings,
     mut observed: watch::Receiver<ObservedNodeState>,
     status_tx: watch::Sender<NimsforestFailoverStatus>,
 ) {
-    let publish = |target: Option<ClientProxyTarget>| {
-        status_tx.send_if_modified(|status| std::mem::replace(&mut status.client_target, target) != target);
-    };
     loop {
-        publish(None);
-        let pid = nimsforest_pid(&observed.borrow());
-        let discover = async {
+        status_tx.send_if_modified(|status| status.client_target.take().is_some());
+        let pid = observed.borrow().engine.application_pid();
+        let latest = observed.clone();
+        let follow = async {
             if let Some(pid) = pid {
-                publish(Some(ClientProxyTarget { pid, address: wait_for_address(settings, pid).await }));
+                follow_start(settings, pid, &latest, &status_tx).await;
             }
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = discover => {}
-            () = wait_for(&mut observed, |observed| nimsforest_pid(observed) != pid) => {}
+            () = follow => {}
+            () = wait_for(&mut observed, |observed| observed.engine.application_pid() != pid) => {}
         }
     }
 }
 
-async fn wait_for_address(settings: &AgentSettings, pid: u32) -> SocketAddr {
+async fn follow_start(
+    settings: &AgentSettings,
+    pid: u32,
+    observed: &watch::Receiver<ObservedNodeState>,
+    status_tx: &watch::Sender<NimsforestFailoverStatus>,
+) {
     let poller = Poller::without_timeout(POLL_INTERVAL);
-    let mut monitor = None;
-    loop {
-        monitor = monitor.or_else(|| MonitoringClient::new(QUICK_REQUEST_TIMEOUT).ok());
-        if let Some(monitor) = &monitor
-            && let Some(address) = find_address(monitor, settings, pid).await
+    let (monitor, address) = loop {
+        if let Ok(monitor) = MonitoringClient::new(QUICK_REQUEST_TIMEOUT)
+            && let Some(address) = find_address(&monitor, settings, pid).await
         {
-            return address;
+            break (monitor, address);
         }
         poller.pause().await;
+    };
+    status_tx.send_modify(|status| status.client_target = Some(ClientProxyTarget { pid, address }));
+
+    let admit = async {
+        wait_until_caught_up(settings, &monitor, observed).await;
+        status_tx.send_modify(|status| status.caught_up_pid = Some(pid));
+    };
+    let prove_hold = async {
+        if runs_although_held(&monitor, settings, observed).await {
+            let binary = observed.borrow().engine.binary_identity;
+            status_tx.send_modify(|status| status.unholdable_binary = binary);
+        }
+    };
+    tokio::join!(admit, prove_hold);
+}
+
+/// Returns whether the application connects to its server while it should be held.
+async fn runs_although_held(
+    monitor: &MonitoringClient,
+    settings: &AgentSettings,
+    observed: &watch::Receiver<ObservedNodeState>,
+) -> bool {
+    let is_held = || observed.borrow().engine.is_held();
+    let poller = Poller::new(HOLD_PROOF_PERIOD, POLL_INTERVAL);
+    while is_held() && poller.pause().await {
+        let connz = monitor.connz(settings.listen.monitor).await;
+        if connz.is_ok_and(|connz| connz.connections.iter().any(|client| client.name == CLIENT_NAME)) {
+            // The news of a release may still be on its way.
+            poller.pause().await;
+            return is_held();
+        }
     }
+    false
 }
 
 async fn find_address(monitor: &MonitoringClient, settings: &AgentSettings, pid: u32) -> Option<SocketAddr> {

@@ -1,5 +1,4 @@
-//! Derives the runs of NimsForest from the status of the engine process, which alternates between NimsForest and a
-//! standby server.
+//! Derives the runs of NimsForest from the status of the engine process. A run lasts from the release to the exit.
 
 use std::time::Instant;
 
@@ -25,9 +24,9 @@ pub fn track_runs(
     }
 
     let now = Instant::now();
-    let nimsforest_pid = status.pid().filter(|pid| engine.is_application_process(*pid));
-    if let Some(exited_pid) = status.last_one_off_pid.filter(|exited_pid| !runs.has_pid(*exited_pid)) {
-        // A process that exits immediately can start and exit between two status updates.
+    let nimsforest_pid = engine.application_pid().filter(|_| !engine.is_held());
+    if let Some(exited_pid) = status.last_released_pid.filter(|exited_pid| !runs.has_pid(*exited_pid)) {
+        // A process that exits immediately can be released and exit between two status updates.
         runs.record_running(exited_pid, NimsforestStartupState::default(), now);
     }
 

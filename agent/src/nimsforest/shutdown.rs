@@ -13,7 +13,7 @@ use crate::node::ObservedNodeState;
 use crate::servers::engine::EngineProperties;
 
 /// Maximum wait for the planned stop of NimsForest: a minute for its work, and the preparation of the next start. With
-/// the release and the stop of the standby server, it stays within the `TimeoutStopSec` of the agent's unit.
+/// the release and the stop of the held process, it stays within the `TimeoutStopSec` of the agent's unit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(67);
 /// Maximum wait for the release once NimsForest has stopped. It is as long as the lease stays valid here.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,7 +30,7 @@ enum ShutdownHandoverPhase {
 pub struct ShutdownHandover(watch::Sender<ShutdownHandoverPhase>);
 
 impl ShutdownHandover {
-    /// Creates the handover. It has nothing to do unless the engine has a standby server.
+    /// Creates the handover. It has nothing to do unless the engine is NimsForest.
     pub fn new(settings: &AgentSettings) -> Self {
         let phase = if EngineProperties::of(settings).has_standby_server {
             ShutdownHandoverPhase::NotRequested

@@ -1,6 +1,10 @@
 //! Syncs NimsForest's store to disk, which its embedded server does only every two minutes.
 //!
-//! One `syncfs` covers the messages, the consumers and the Raft logs, including new and renamed files. It also writes the
+//! A replica must not forget a message that it has acknowledged, or a power failure of two nodes loses it. The store
+//! therefore gets the file system's sync attribute. Only an active node whose streams have no other replica, or whose
+//! operator has chosen an interval, is synced at an interval instead.
+//!
+//! For that, one `syncfs` covers the messages, the consumers and the Raft logs, including new and renamed files. It also writes the
 //! data of other programs on that file system, so it is skipped while the store is unchanged. At most one call runs at a
 //! time, and no other task waits for it.
 
@@ -11,12 +15,14 @@ use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 use forest_host::own_thread::run_on_own_thread;
 use tokio::sync::watch;
 
 use crate::config::AgentSettings;
 use crate::node::ObservedNodeState;
+use crate::node::nimsforest::store_sync::StoreSyncMode;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::STORE_SUBDIR;
 
@@ -26,36 +32,74 @@ const MAX_FINGERPRINT_BYTES: usize = 64 << 10;
 /// Delay before a failed sync is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Syncs the store at every interval while NimsForest runs, and when it exits. The first sync is immediate, because
+/// Keeps the store's attribute current, and syncs the store at every interval and when NimsForest exits. The first sync is immediate, because
 /// NimsForest may have exited while no agent was running. Returns at once on a node with another engine.
 pub async fn run_store_sync(settings: Arc<AgentSettings>, observed: watch::Receiver<ObservedNodeState>) {
     if !EngineProperties::of(&settings).reads_generated_config {
-        // On the main thread of a saturated machine, the syncs began up to 3.4 s apart.
+        // The main thread of a saturated machine can be seconds late.
         run_on_own_thread("store-sync", || sync_periodically(Arc::clone(&settings), observed.clone())).await;
+    }
+}
+
+/// What the store's attribute depends on. It is set again for each process, which may be the first to use the store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct DesiredSync {
+    pid: Option<u32>,
+    every_write: bool,
+    has_chosen_interval: bool,
+}
+
+impl DesiredSync {
+    fn of(settings: &AgentSettings, observed: &ObservedNodeState) -> Self {
+        let has_chosen_interval = observed.jetstream_section(settings).sync.is_some();
+        let is_replicated = observed.share.peer_ids().count() + 1 >= MIN_NODES_FOR_FAILOVER;
+        let is_standby = observed.nimsforest.is_standby_node(settings, &observed.share);
+        let every_write = is_standby || (is_replicated && !has_chosen_interval);
+        Self { pid: observed.engine.pid(), every_write, has_chosen_interval }
+    }
+
+    /// Sets or clears the attribute of the store in `data_dir`. This call blocks.
+    fn apply(self, data_dir: &Path) -> io::Result<StoreSyncMode> {
+        let Some(dir) = if_exists(EngineOwnedDir::open(data_dir))? else {
+            return Ok(StoreSyncMode::Interval);
+        };
+        match dir.set_sync_attribute(self.every_write) {
+            Ok(()) if self.every_write => Ok(StoreSyncMode::EveryWrite),
+            Ok(()) => Ok(StoreSyncMode::Interval),
+            Err(err) if err.kind() == io::ErrorKind::Unsupported => {
+                let is_missed = self.every_write && !self.has_chosen_interval && !dir.is_in_memory()?;
+                Ok(if is_missed { StoreSyncMode::Unsupported } else { StoreSyncMode::Interval })
+            }
+            Err(err) => Err(err),
+        }
     }
 }
 
 async fn sync_periodically(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedNodeState>) {
     let status = observed.borrow().nimsforest.store_sync.clone();
     let mut synced = SyncedStore::default();
+    let mut applied = None;
     loop {
-        let mut writer_pid = observed.borrow().nimsforest.runs.pid();
+        let desired = DesiredSync::of(&settings, &observed.borrow());
         let started_at = Instant::now();
         status.record_start(started_at);
-        let data_dir = settings.engine.data_dir.clone();
-        let job = tokio::task::spawn_blocking(move || synced.sync_changes(&data_dir));
+        let (data_dir, job_status) = (settings.engine.data_dir.clone(), status.clone());
+        let job = tokio::task::spawn_blocking(move || {
+            let mode = if applied == Some(desired) { None } else { Some(desired.apply(&data_dir)) };
+            let synced = synced.sync_changes(&data_dir)?;
+            if let Some(mode) = mode {
+                job_status.record_mode(mode?);
+            }
+            Ok(synced)
+        });
         let result = job.await.unwrap_or_else(|err| Err(err.into()));
         synced = result.as_ref().copied().unwrap_or_default();
+        applied = if result.is_ok() { Some(desired) } else { None };
         let retry_delay = if result.is_err() { Some(RETRY_DELAY) } else { None };
         status.record_end(result.map(drop).map_err(|err| sync_fault(&settings, &err)), Instant::now());
 
-        // Every update can bring another interval, or the start or the exit of NimsForest.
-        loop {
-            let pid = observed.borrow_and_update().nimsforest.runs.pid();
-            if writer_pid.is_some() && writer_pid != pid {
-                break;
-            }
-            writer_pid = pid;
+        // Every update can bring another interval, role or process.
+        while DesiredSync::of(&settings, &observed.borrow_and_update()) == desired {
             let delay = retry_delay.or(observed.borrow().store_sync_interval(&settings));
             let remaining = delay.map_or(Duration::MAX, |delay| delay.saturating_sub(started_at.elapsed()));
             match tokio::time::timeout(remaining, observed.changed()).await {

@@ -19,8 +19,6 @@ pub struct StreamStatus {
     pub is_reconfiguring: bool,
     /// Sequence number of the stream's last message. It never decreases.
     pub last_seq: u64,
-    /// Whether the stream is restricted to certain servers.
-    pub has_placement: bool,
 }
 
 impl From<StreamInfo> for StreamStatus {
@@ -36,7 +34,6 @@ impl From<StreamInfo> for StreamStatus {
             is_reconfiguring: group.desired.is_some(),
             leader: if group.leader.is_empty() { None } else { Some(group.leader) },
             last_seq: info.state.last_seq,
-            has_placement: info.config.placement.is_some(),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! NimsForest creates new consumers on `RIVER` at every start and never deletes them. A work queue allows only one
 //! consumer per subject, so the old ones must be deleted first. `decomposer` is kept, because NimsForest would
 //! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`] and [`create_streams`] must hold the lease if
-//! the forest has one, and NimsForest must be stopped or about to stop. [`super::plan`] and the step `engine` ensure
+//! the forest has one, and NimsForest must be held or about to stop. [`super::plan`] and the step `engine` ensure
 //! this.
 
 use std::time::Duration;
@@ -11,11 +11,9 @@ use std::time::Duration;
 use forest_basics::wait::Poller;
 use forest_core::nats::monitor::{ConsumerInfo, JetStreamListPage, StreamInfo};
 use forest_core::streams::{format_name_list, is_observer_name};
-use forest_jetstream::api::node_tag;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
 use forest_jetstream::hedge::hedge_request;
-use forest_jetstream::mover::release_placement;
 use forest_jetstream::sequence_gap::close_gap;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -39,11 +37,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const CONSUMER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time to wait for the responses to consumer delete requests, which take milliseconds if they come at all.
 const DELETE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time for which the creation of a stream is retried. It covers an election, and the delay with which the meta leader learns
-/// the tags of a new server.
-const CREATION_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-const PROMPT_INTERVAL: Duration = Duration::from_millis(40);
 
 /// State of NimsForest's `decomposer` consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -53,6 +47,14 @@ pub struct NimsforestDecomposerConsumerState {
     /// Whether a subscriber is bound: a running NimsForest, or one that the server still considers connected. No other
     /// instance can start until it is unbound.
     pub bound: bool,
+}
+
+impl NimsforestDecomposerConsumerState {
+    /// Returns whether NimsForest could bind the consumer. A replica that knows no leader reports it as bound.
+    #[must_use]
+    pub fn is_free(&self) -> bool {
+        self.leader.is_some() && !self.bound
+    }
 }
 
 /// Current state of NimsForest's streams and consumers.
@@ -187,25 +189,6 @@ pub async fn delete_observers(nats: &NatsClient) -> NatsResult<Vec<String>> {
     }
 }
 
-/// Keeps giving the meta leader something to commit while no NimsForest runs, until the future is dropped.
-///
-/// A restarted server admits clients only after a message from that leader, whose first heartbeat comes up to two seconds
-/// after its last entry. The entry here resumes `decomposer` while that is not paused, and so changes nothing.
-pub(super) async fn prompt_meta_leader(nats: &NatsClient) -> ! {
-    let subject = format!("CONSUMER.PAUSE.{HUMUS}.{DECOMPOSER}");
-    let poller = Poller::without_timeout(PROMPT_INTERVAL);
-    loop {
-        if let Ok(Some(decomposer)) = hedge_request(|| fetch_decomposer_info(nats)).await
-            && !decomposer.push_bound
-            && !decomposer.paused
-        {
-            // After a failure, the server waits for the heartbeat.
-            let _ = request(nats, &subject, &Value::Null).await;
-        }
-        poller.pause().await;
-    }
-}
-
 /// Advances `HUMUS` if a power failure has left `decomposer` beyond its end, where it would skip new tasks.
 ///
 /// # Errors
@@ -240,40 +223,6 @@ pub async fn create_streams(nats: &NatsClient, replicas: usize) -> NatsResult<()
         }
     }
     Ok(())
-}
-
-/// Creates those of NimsForest's streams that are missing, with one replica on `node`.
-///
-/// NimsForest would create them before the meta leader counts its server as online, which puts them on the witness. It then
-/// fails to start while they are being moved.
-pub(super) async fn ensure_streams_on(nats: &NatsClient, node: &str) -> NatsResult<()> {
-    for (name, config) in stream_configs(1) {
-        ensure_stream_on(nats, name, &config, node).await?;
-    }
-    Ok(())
-}
-
-/// Creates the stream `name` on `node` unless it exists.
-pub(super) async fn ensure_stream_on(
-    nats: &NatsClient,
-    name: &str,
-    config: &Value,
-    node: &str,
-) -> NatsResult<()> {
-    let attempt = async || {
-        match hedge_request(|| fetch_stream(nats, name)).await? {
-            Some(stream) if !stream.has_placement => return Ok(()),
-            Some(_) => {}
-            None => {
-                let mut placed = config.clone();
-                placed["placement"] = json!({"tags": [node_tag(node)]});
-                request(nats, &format!("STREAM.CREATE.{name}"), &placed).await?;
-            }
-        }
-        // With the placement, the stream could not be scaled up.
-        release_placement(nats, name).await
-    };
-    Poller::new(CREATION_TIMEOUT, RETRY_DELAY).until(attempt).await
 }
 
 /// Returns the name and configuration of each of [`NIMSFOREST_STREAMS`].

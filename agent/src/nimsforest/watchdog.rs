@@ -1,4 +1,4 @@
-//! Accompanies each NimsForest process, in a forest of any size. It helps the process through its start, has it fed, and has
+//! Accompanies each NimsForest process, in a forest of any size. It has the released process fed, and has
 //! the leaders of its output streams kept on its node. It stops the process if an operation suspends it, its observers are
 //! gone or its work has stalled. The usual start follows.
 
@@ -14,8 +14,7 @@ use super::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid};
 use super::output_leaders::OutputLeaderKeeper;
 use super::planned_stop::{self, NextStart};
 use super::queue::feeder;
-use super::{startup_requests, streams};
-use crate::config::AgentSettings;
+use super::streams;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
@@ -30,7 +29,6 @@ const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Runs until the agent exits. `events` receives the cause of each stop.
 pub(super) async fn run_watchdog(
-    settings: &AgentSettings,
     mut observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
     restarts: PlannedRestartCoordinator,
@@ -45,7 +43,7 @@ pub(super) async fn run_watchdog(
             observers.begin_run();
             let stop_when_due = async {
                 let cause = tokio::select! {
-                    () = follow_run(settings, pid, latest.clone(), &mut observers) => "its observers on RIVER are missing",
+                    () = follow_run(pid, latest.clone(), &mut observers) => "its observers on RIVER are missing",
                     () = wait_for_stall(&restarts.context) => "its work has made no progress for five minutes",
                     () = wait_for(&mut latest, |observed| observed.share.suspends_nimsforest()) => {
                         "an operation changes its streams"
@@ -87,16 +85,12 @@ pub(super) async fn wait_for(
 
 /// Follows the process `pid` from its start, and returns when it has lost an observer.
 async fn follow_run(
-    settings: &AgentSettings,
     pid: u32,
     mut observed: watch::Receiver<ObservedNodeState>,
     observers: &mut ObserverTracker,
 ) {
     let address = wait_for_client_address(&observed, pid).await;
-    tokio::select! {
-        never = startup_requests::resend_unanswered(address, settings.listen.monitor) => match never {},
-        () = wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)) => {}
-    }
+    wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)).await;
 
     let mut client = CachedNatsClient::default();
     let poller = Poller::without_timeout(CHECK_INTERVAL);

@@ -2,11 +2,12 @@
 
 use forest_basics::binary::Sha256;
 use forest_host::atomic_file::FileIdentity;
-use forest_host::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus};
+use forest_host::supervisor::{ChildProcessControlRequest, ChildProcessPhase, ChildProcessStatus, HoldState};
 use tokio::sync::mpsc;
 
 use crate::config::AgentSettings;
 use crate::node::DetectedServerHang;
+use crate::node::nimsforest::store_load::StoreLoad;
 use crate::servers::engine::{Engine, configured_engine};
 
 /// Identifies a child process of the agent.
@@ -16,8 +17,6 @@ pub enum ChildProcessName {
     Engine,
     /// The witness process: an extra nats-server that provides a vote in the meta group.
     Witness,
-    /// The admin server: a temporary nats-server that runs only while a request needs it.
-    AdminServer,
     /// The ingress server: the nats-server that accepts external clients.
     Ingress,
 }
@@ -79,15 +78,20 @@ pub struct LaunchComparison {
 pub struct ObservedEngine {
     /// State of the engine process.
     pub process: ObservedChildProcess,
-    /// Pid and program of the last engine process that was identified. It may be the engine's standby server.
+    /// Pid and program of the last engine process that was identified. In place of NimsForest, that can be
+    /// a nats-server.
     pub program: Option<(u32, &'static dyn Engine)>,
+    /// The state of NimsForest's hold. A process that release 0.2 has started has none.
+    pub hold: Option<HoldState>,
+    /// Whether NimsForest can load its store in time.
+    pub store_load: StoreLoad,
     /// Digest of the command that started the engine process, if the supervisor knows it.
     pub command_digest: Option<Sha256>,
     /// The latest comparison, which may be that of an earlier process.
     pub launch: Option<LaunchComparison>,
     /// File identity of the engine binary.
     pub binary_identity: Option<FileIdentity>,
-    /// File identity of the standby server's binary.
+    /// File identity of the nats-server beside NimsForest.
     pub standby_binary_identity: Option<FileIdentity>,
 }
 
@@ -101,7 +105,11 @@ impl ObservedEngine {
     /// Merges the status that the supervisor reports, and identifies the program of a new process. Returns whether
     /// either has changed.
     pub(crate) fn merge_status(&mut self, settings: &AgentSettings, status: &ChildProcessStatus) -> bool {
-        let has_changed = self.process.merge_status(status);
+        if self.is_held() && status.phase == ChildProcessPhase::Backoff {
+            self.store_load.record_exit(&status.exit_log_tail);
+        }
+        let has_changed = self.process.merge_status(status) || self.hold != status.hold;
+        self.hold = status.hold;
         self.command_digest = status.command_digest;
         let Some(pid) = self.unidentified_pid() else { return has_changed };
         let program = configured_engine(settings).identify_process(settings, pid);
@@ -109,7 +117,20 @@ impl ObservedEngine {
         has_changed || previous.is_some() || program.is_some()
     }
 
-    /// Returns the engine's pid if it is not yet known whether the process is NimsForest or the standby server.
+    /// Returns whether the engine is a NimsForest whose application has not been released.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        matches!(self.hold, Some(HoldState::Approaching | HoldState::Held))
+    }
+
+    /// Returns the pid of the engine if that is NimsForest, held or not.
+    #[must_use]
+    pub fn application_pid(&self) -> Option<u32> {
+        self.pid()
+            .filter(|pid| self.program_of(*pid).is_some_and(|it| !it.properties().reads_generated_config))
+    }
+
+    /// Returns the engine's pid if it is not yet known whether the process is NimsForest or a nats-server.
     #[must_use]
     pub fn unidentified_pid(&self) -> Option<u32> {
         self.pid().filter(|pid| self.program_of(*pid).is_none())
@@ -129,26 +150,17 @@ impl ObservedEngine {
         if configured.properties().has_standby_server { self.program_of(pid) } else { Some(configured) }
     }
 
-    /// Returns whether the engine process reads the config that the agent generates. A standby server does.
+    /// Returns whether the engine process reads the config that the agent generates.
     #[must_use]
     pub fn runs_generated_config(&self, settings: &AgentSettings) -> bool {
         self.running_program(settings).is_some_and(|program| program.properties().reads_generated_config)
     }
 
-    /// Returns whether the engine process `pid` is known to be an application that embeds and configures its server.
+    /// Returns whether this agent would start the engine process differently. Returns `None` while it is still to be
+    /// compared.
     #[must_use]
-    pub fn is_application_process(&self, pid: u32) -> bool {
-        self.program_of(pid).is_some_and(|program| !program.properties().reads_generated_config)
-    }
-
-    /// Returns whether the engine process is an application that this agent would start differently. Returns `None`
-    /// while the process is still to be identified or compared.
-    #[must_use]
-    pub fn is_outdated_application(&self) -> Option<bool> {
+    pub fn is_outdated(&self) -> Option<bool> {
         let Some(pid) = self.pid() else { return Some(false) };
-        if self.program_of(pid)?.properties().reads_generated_config {
-            return Some(false);
-        }
         self.launch.filter(|launch| launch.pid == pid).map(|launch| launch.is_outdated)
     }
 
@@ -164,7 +176,7 @@ mod tests {
     use crate::servers::engine::nimsforest::NimsforestEngine;
 
     #[test]
-    fn engine_with_a_standby_server_has_no_running_program_until_its_current_process_is_identified() {
+    fn nimsforest_node_has_no_running_program_until_its_current_process_is_identified() {
         let settings_with = |kind: &str| {
             let text = format!("{{forest_id: f, node_id: n, engine: {{kind: {kind}}}}}");
             AgentSettings::parse(&text, "agent.yaml".as_ref()).unwrap()
@@ -185,19 +197,12 @@ mod tests {
     }
 
     #[test]
-    fn only_an_application_is_outdated_and_only_by_a_comparison_of_its_own_process() {
-        let is_outdated = |program: Option<&'static dyn Engine>, compared_pid| {
-            let engine = ObservedEngine {
-                process: ObservedChildProcess::RUNNING,
-                program: program.map(|program| (7, program)),
-                launch: Some(LaunchComparison { pid: compared_pid, is_outdated: true }),
-                ..ObservedEngine::default()
-            };
-            engine.is_outdated_application()
+    fn process_is_outdated_only_by_a_comparison_of_its_own() {
+        let is_outdated = |pid| {
+            let launch = Some(LaunchComparison { pid, is_outdated: true });
+            ObservedEngine { process: ObservedChildProcess::RUNNING, launch, ..ObservedEngine::default() }
+                .is_outdated()
         };
-        assert_eq!(is_outdated(Some(&NimsforestEngine), 7), Some(true));
-        assert_eq!(is_outdated(Some(&NatsServerEngine), 7), Some(false));
-        assert_eq!(is_outdated(Some(&NimsforestEngine), 6), None);
-        assert_eq!(is_outdated(None, 7), None);
+        assert_eq!([7, 6].map(is_outdated), [Some(true), None]);
     }
 }

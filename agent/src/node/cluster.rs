@@ -1,13 +1,10 @@
 //! The observed state of the cluster: the latest probe of the servers, and what consecutive probes add up to.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use forest_core::registry::RegisteredNode;
 use forest_jetstream::system::MetaGroup;
 
-use crate::config::AgentSettings;
 use crate::node::{ClusterJoinSlotTracker, NodeHealthProbeResult, ObservedShare, ProbedClusterState};
 
 /// The cluster as this node's probes have seen it.
@@ -61,16 +58,5 @@ impl ObservedCluster {
         let has_changed = *self.view != view;
         self.view = Arc::new(view);
         has_changed
-    }
-
-    /// Returns the monitoring addresses of the local server and of all peers that the meta leader reports as current.
-    #[must_use]
-    pub fn monitor_addresses(&self, settings: &AgentSettings, share: &ObservedShare) -> Vec<SocketAddr> {
-        let group = self.view.meta_group.as_ref();
-        let is_current =
-            |node: &&RegisteredNode| group.is_some_and(|group| group.has_current_member(node.id.as_str()));
-        let peers = share.peers();
-        let others = peers.peers.iter().filter(is_current).map(RegisteredNode::monitor_addr);
-        others.chain([settings.listen.monitor]).collect()
     }
 }

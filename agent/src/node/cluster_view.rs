@@ -29,8 +29,6 @@ pub struct ProbedClusterState {
     pub version: Option<NatsVersion>,
     /// Time at which the local server last loaded its configuration.
     pub config_loaded_at: Option<Timestamp>,
-    /// Cluster name of the local server, or empty if it has not reported one.
-    pub cluster_name: String,
     /// The meta leader that the local server reports.
     pub reported_leader: Option<String>,
     /// The local server's report about its store, or `None` while its JetStream is disabled.

@@ -95,12 +95,11 @@ impl ForeignRoutes {
     }
 }
 
-/// Returns the nodes on which a server with this name would be the engine, the ingress server, the admin server or a
-/// witness.
+/// Returns the nodes on which a server with this name would be the engine, the ingress server or a witness.
 fn possible_hosts(server: &str) -> impl Iterator<Item = &str> {
     let witness = server.strip_prefix("w-").and_then(|rest| rest.rsplit_once('-'));
     let witness_host = witness.filter(|(_, epoch)| epoch.parse::<u64>().is_ok()).map(|(node, _)| node);
-    [Some(server), server.strip_prefix("i-"), server.strip_prefix("a-"), witness_host].into_iter().flatten()
+    [Some(server), server.strip_prefix("i-"), witness_host].into_iter().flatten()
 }
 
 #[cfg(test)]
@@ -130,7 +129,7 @@ mod tests {
 
     #[test]
     fn route_is_foreign_unless_its_name_and_address_belong_to_a_member() {
-        for name in ["n2", "i-n2", "a-n2", "w-n2-7"] {
+        for name in ["n2", "i-n2", "w-n2-7"] {
             assert_eq!(find(true, name, "192.0.2.2").servers, [""; 0]);
         }
         assert_eq!(find(true, "i-n1", "127.0.0.1").servers, [""; 0]);

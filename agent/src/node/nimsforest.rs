@@ -7,6 +7,7 @@ pub mod queue;
 pub mod role;
 pub mod runs;
 pub mod startup;
+pub mod store_load;
 pub mod store_sync;
 pub mod webhooks;
 
@@ -72,10 +73,16 @@ impl ObservedNimsforest {
     /// NimsForest runs but its server does not listen yet.
     #[must_use]
     pub fn client_address(&self, settings: &AgentSettings, engine: &ObservedEngine) -> Option<SocketAddr> {
-        let Some(pid) = self.runs.pid().filter(|pid| engine.pid() == Some(*pid)) else {
+        let Some(pid) = engine.application_pid() else {
             return Some(settings.listen.client);
         };
         self.failover_status.client_target().filter(|target| target.pid == pid).map(|target| target.address)
+    }
+
+    /// Returns whether the client port leads to the NimsForest process `pid`.
+    #[must_use]
+    pub fn admits_clients(&self, pid: u32) -> bool {
+        self.failover_status.0.borrow().caught_up_pid == Some(pid) || self.runs.serving_pid() == Some(pid)
     }
 
     /// Returns whether this is the active NimsForest node, as opposed to a standby node.
@@ -103,7 +110,7 @@ impl ObservedNimsforest {
         holder.or_else(founder)
     }
 
-    /// Returns whether this node should run the standby server, because another node runs NimsForest.
+    /// Returns whether this node keeps its NimsForest held, because another node is the active one.
     #[must_use]
     pub fn is_standby_node(&self, settings: &AgentSettings, share: &ObservedShare) -> bool {
         EngineProperties::of(settings).has_standby_server && !self.is_active_node(settings, share)

@@ -8,6 +8,7 @@ use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
 use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
+use forest_core::nats::jetstream_config::JetStreamSection;
 use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::spec::server_config::{ServerConfigProgress, ServerConfigState};
 use forest_host::atomic_file::FileIdentity;
@@ -93,21 +94,16 @@ impl ObservedClusterMember {
     }
 
     /// Returns the endpoint for system account requests, which is normally the engine. If that has no system user,
-    /// the node uses the local witness or the standby server. Returns `None` if neither is available or there is no
-    /// cluster record yet.
+    /// the node uses the local witness. Returns `None` if there is none, or no cluster record yet.
     #[must_use]
     pub fn system_account_endpoint(&self, settings: &AgentSettings) -> Option<SystemAccountEndpoint> {
         let record = self.share.cluster_record()?;
-        let is_standby_serving = self.engine.runs_generated_config(settings)
-            && self.cluster.view.responding_pid == self.engine.pid();
         let (address, witness) = if EngineProperties::of(settings).has_system_user {
             (settings.listen.client, None)
         } else if self.witness.pid.is_some() {
             let assignment =
                 record.witness.as_ref().filter(|assignment| assignment.node == settings.node.as_str());
             (settings.witness_listen().client, assignment.map(|assignment| assignment.name.clone()))
-        } else if is_standby_serving {
-            (settings.listen.client, None)
         } else {
             return None;
         };
@@ -140,7 +136,7 @@ pub enum ObservedStateUpdate {
     Binary(FileIdentity),
     /// The comparison of the engine process with its desired launch options, if there are both.
     EngineLaunch(Option<LaunchComparison>),
-    /// Current file identity of the standby server's binary.
+    /// Current file identity of the nats-server beside NimsForest.
     StandbyBinary(FileIdentity),
     /// Number of the agent's firewall rules that are installed.
     FirewallRules(Option<u64>),
@@ -190,6 +186,11 @@ impl ObservedNodeState {
     /// Merges a probe result. Returns `true` if the cluster view or the client port has changed, which the reconcile
     /// steps must see.
     pub(crate) fn merge_probe(&mut self, probe: &NodeHealthProbeResult) -> bool {
+        if let Some(pid) = self.engine.pid().filter(|pid| probe.view.responding_pid == Some(*pid)) {
+            let is_server = self.engine.application_pid().is_none();
+            self.engine.store_load.record_response(if is_server { Some(pid) } else { None });
+        }
+
         let port = probe.client_port();
         let has_port_changed = std::mem::replace(&mut self.network.client_port, port) != port;
         self.cluster.merge_probe(probe, &self.share) || has_port_changed
@@ -232,12 +233,18 @@ impl ObservedNodeState {
         Some(progress)
     }
 
-    /// Returns the interval at which the agent syncs the store, or `None` unless NimsForest is running.
+    /// Returns the `jetstream` section that applies to this node.
+    #[must_use]
+    pub fn jetstream_section(&self, settings: &AgentSettings) -> JetStreamSection {
+        let signed = self.share.trusted.as_ref().map(|last_read| last_read.server_config.jetstream);
+        settings.engine.jetstream.or(signed.unwrap_or_default())
+    }
+
+    /// Returns the interval at which the agent syncs the store, or `None` if the engine's own writes do that.
     #[must_use]
     pub fn store_sync_interval(&self, settings: &AgentSettings) -> Option<Duration> {
-        self.nimsforest.runs.pid()?;
-        let signed = self.share.trusted.as_ref().map(|last_read| last_read.server_config.jetstream);
-        Some(settings.engine.jetstream.or(signed.unwrap_or_default()).embedded_sync_interval())
+        self.engine.application_pid().filter(|_| !self.nimsforest.store_sync.syncs_every_write())?;
+        Some(self.jetstream_section(settings).embedded_sync_interval())
     }
 
     /// Applies an update to the observed state.

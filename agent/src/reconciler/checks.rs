@@ -92,15 +92,11 @@ fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             let detail =
                 if status.adopted { "adopted from the previous agent" } else { "started by this agent" };
             let engine = EngineProperties::of(inputs.settings);
-            let text = if engine.has_standby_server
-                && inputs.observed.engine.runs_generated_config(inputs.settings)
-            {
+            let text = if inputs.observed.engine.is_held() {
                 let is_two_node_standby = nimsforest::is_two_node_standby(inputs);
                 let failover_note =
                     if is_two_node_standby { "; a two-node forest has no automatic failover" } else { "" };
-                format!(
-                    "standby nats-server is running (pid {pid}, {detail}); NimsForest does not run on this node{failover_note}"
-                )
+                format!("NimsForest is held as a standby (pid {pid}, {detail}){failover_note}")
             } else {
                 format!("{} is running (pid {pid}, {detail})", engine.name)
             };
@@ -152,6 +148,7 @@ fn running_engine_faults(inputs: &HealthCheckInputs<'_>) -> Vec<Fault> {
         // A vanished store also makes writes fail, which no restart would cure.
         inputs.observed.vanished_store.and_then(|_| failed_step_fault(inputs, ReconcileStepName::DataDir)),
         hang_fault(inputs),
+        inputs.observed.engine.store_load.fault(),
         inputs.log_error.cloned(),
         dependency_fault,
         inputs.disk_warning.cloned(),
@@ -296,6 +293,15 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     if let Some(cause) = &probe.proxy_error {
         return warn(&Fault::new(Reason::EnginePortTaken, format!("cannot listen for clients on {cause}")));
     }
+    if inputs
+        .observed
+        .engine
+        .application_pid()
+        .is_some_and(|pid| !inputs.observed.nimsforest.admits_clients(pid))
+    {
+        let message = "the server admits clients once it has caught up with the meta group";
+        return warn(&Fault::new(Reason::NatsNoRoundTrip, message).mark_public()).in_progress();
+    }
     // The server may have an outdated certificate or outdated pins.
     if let Some(fault) = lasting_step_fault(inputs, ReconcileStepName::Certificates) {
         return HealthCheckResult::warn(&fault, observed_value, inputs.now);
@@ -354,6 +360,7 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
             not_member_fault(inputs),
             lagging_members_fault(&inputs.observed.cluster.view),
             witness_fault(inputs),
+            inputs.observed.nimsforest.store_sync.mode_fault(),
         ],
         Some(_) => Vec::new(),
     };

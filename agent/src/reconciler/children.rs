@@ -9,8 +9,6 @@ use crate::node::ChildProcessName;
 pub struct ChildSupervisors {
     pub engine: ChildProcessSupervisorHandle,
     pub witness: ChildProcessSupervisorHandle,
-    /// Supervisor of the admin server, which runs only while a request needs it.
-    pub admin_server: ChildProcessSupervisorHandle,
     /// Supervisor of the ingress server, which accepts external clients.
     pub ingress: ChildProcessSupervisorHandle,
 }
@@ -39,7 +37,6 @@ impl ChildSupervisors {
         match child {
             ChildProcessName::Engine => &self.engine,
             ChildProcessName::Witness => &self.witness,
-            ChildProcessName::AdminServer => &self.admin_server,
             ChildProcessName::Ingress => &self.ingress,
         }
     }
@@ -54,21 +51,16 @@ impl ChildSupervisors {
 
     /// Ends supervision and leaves the child processes running for the next agent to adopt.
     pub(super) async fn detach(self) {
-        let Self { engine, witness, admin_server, ingress } = self;
-        tokio::join!(engine.detach(), witness.detach(), admin_server.detach(), ingress.detach());
+        let Self { engine, witness, ingress } = self;
+        tokio::join!(engine.detach(), witness.detach(), ingress.detach());
     }
 
     /// Stops all child processes concurrently and logs the result for each.
     pub(super) async fn stop(self) {
-        let Self { engine, witness, admin_server, ingress } = self;
-        let (engine, witness, admin_server, ingress) =
-            tokio::join!(engine.shutdown(), witness.shutdown(), admin_server.shutdown(), ingress.shutdown());
-        for (name, result) in [
-            ("engine", engine),
-            ("witness", witness),
-            ("admin server", admin_server),
-            ("external listener", ingress),
-        ] {
+        let Self { engine, witness, ingress } = self;
+        let (engine, witness, ingress) =
+            tokio::join!(engine.shutdown(), witness.shutdown(), ingress.shutdown());
+        for (name, result) in [("engine", engine), ("witness", witness), ("external listener", ingress)] {
             match result {
                 Ok(()) => tracing::info!("{name} stopped"),
                 Err(fault) => {

@@ -44,6 +44,7 @@ use self::stalls::ServerStallMonitor;
 use self::unreachable_peers::UnreachablePeerCache;
 use crate::config::AgentSettings;
 use crate::data::stream_inventory::{LocalServerConnections, StreamHealthReceiver, StreamInventoryGatherer};
+use crate::membership::meta_leader;
 use crate::membership::observe::{self, PeerLeaderSearch};
 use crate::membership::plan::witness_assignment_for;
 use crate::nimsforest::probe::probe_application;
@@ -306,8 +307,16 @@ impl NodeServerProber {
         let founder = state.share.cluster_record().map(|record| record.founder.as_str());
         let process = engine.as_ref().zip(pid);
         let system_endpoint = state.cluster_member().system_account_endpoint(settings);
+        let route_to = |server: &str| meta_leader::route_address(settings, &state.share, server);
         let (mut view, local) = tokio::join!(
-            observe::observe_cluster(&mut self.system_client, &self.monitor, process, system_endpoint, peers),
+            observe::observe_cluster(
+                &mut self.system_client,
+                &self.monitor,
+                process,
+                system_endpoint,
+                peers,
+                route_to
+            ),
             self.client_counter.count(&self.monitor, settings.listen.monitor, process),
         );
         if let (None, Some(document)) = (&view.reported_leader, &state.share.document) {

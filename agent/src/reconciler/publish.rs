@@ -138,9 +138,7 @@ impl NodeStatusPublisher {
                 cpu_history,
             },
             role: nimsforest_role(inputs),
-            // Until `RIVER` is a queue, a starting NimsForest would acknowledge messages and lose them.
-            proxy_target: proxy_target(inputs)
-                .filter(|target| inputs.observed.nimsforest.runs.serving_pid() == Some(target.pid)),
+            proxy_target: proxy_target(inputs),
             checks,
             cluster: ClusterStatus {
                 peer_ips: peer_addresses(&inputs.observed.share.peers()).into_iter().collect(),
@@ -231,11 +229,11 @@ fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> AgentS
     }
 }
 
-/// Returns the proxy target: the random client port of a running NimsForest. Returns `None` for a standby server, which
-/// listens on the configured port.
+/// Returns the proxy target: the random client port of NimsForest, once that may have clients.
 fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ClientProxyTarget> {
-    let target = inputs.observed.nimsforest.failover_status.client_target();
-    target.filter(|target| inputs.engine.pid() == Some(target.pid))
+    let nimsforest = &inputs.observed.nimsforest;
+    let target = nimsforest.failover_status.client_target();
+    target.filter(|target| inputs.engine.pid() == Some(target.pid) && nimsforest.admits_clients(target.pid))
 }
 
 fn nimsforest_events(inputs: &HealthCheckInputs<'_>) -> Option<NimsforestEventsReport> {
@@ -247,8 +245,8 @@ fn nimsforest_events(inputs: &HealthCheckInputs<'_>) -> Option<NimsforestEventsR
     Some(inputs.observed.nimsforest.queue.report(is_active))
 }
 
-/// Returns this node's NimsForest role. Until a newly started agent has read the leader lease, only a node that runs
-/// NimsForest is active. The founder may be a standby by then, and a restart would wait for NimsForest to return to it.
+/// Returns this node's NimsForest role. Until a newly started agent has read the leader lease, only a node that has
+/// released NimsForest is active. The founder may be a standby by then, and a restart would wait for NimsForest to return to it.
 fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
     if !EngineProperties::of(inputs.settings).has_standby_server {
         return NimsforestRole::None;
@@ -258,17 +256,19 @@ fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
     let is_chosen = observed.nimsforest.failover_status.desired_role() != DesiredNimsforestRole::Unknown
         && observed.nimsforest.is_active_node(inputs.settings, &observed.share);
     match inputs.engine.pid() {
-        Some(pid) if observed.engine.is_application_process(pid) || is_chosen => NimsforestRole::Active,
+        Some(pid) if observed.nimsforest.runs.pid() == Some(pid) || is_chosen => NimsforestRole::Active,
         Some(_) => NimsforestRole::Standby,
         None => NimsforestRole::None,
     }
 }
 
-/// Returns the server's report about its store. The agent's sync interval replaces that of an embedded server.
+/// Returns the server's report about its store. The agent's sync policy replaces that of an embedded server.
 fn jetstream_usage(inputs: &HealthCheckInputs<'_>) -> Option<Arc<JetStreamUsageReport>> {
     let mut usage = inputs.probe?.jetstream.clone()?;
-    if let Some(interval) = inputs.observed.store_sync_interval(inputs.settings) {
-        Arc::make_mut(&mut usage).sync = Some(JetStreamSyncPolicy::Interval(interval).to_string());
+    if inputs.observed.engine.application_pid().is_some() {
+        let interval = inputs.observed.store_sync_interval(inputs.settings);
+        let policy = interval.map_or(JetStreamSyncPolicy::Always, JetStreamSyncPolicy::Interval);
+        Arc::make_mut(&mut usage).sync = Some(policy.to_string());
     }
     if inputs.low_disk.is_some() {
         let usage = Arc::make_mut(&mut usage);

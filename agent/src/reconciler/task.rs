@@ -167,7 +167,6 @@ impl Reconciler {
             ChildProcessName::Engine => self.handle_engine_status(),
             ChildProcessName::Witness => self.handle_witness_status(),
             ChildProcessName::Ingress => self.handle_ingress_status(),
-            ChildProcessName::AdminServer => {}
         }
     }
 
@@ -437,7 +436,7 @@ impl Reconciler {
     }
 
     fn set_desired_run(&self, child: ChildProcessName, desired: ChildProcessControlRequest) {
-        if let ChildProcessControlRequest::RunOnce { reason, .. } = &desired {
+        if let ChildProcessControlRequest::Release { reason, .. } = &desired {
             self.publisher.record_event(EventSubject::Step(ReconcileStepName::Engine), None, reason);
         }
         let is_engine_start =
@@ -479,7 +478,7 @@ impl Reconciler {
 
         self.publisher.record_server_status(ReconcileStepName::Engine, &status);
         let was_operational =
-            program.properties().has_standby_server && self.observed.nimsforest.runs.was_last_run_operational;
+            status.last_released_pid.is_some() && self.observed.nimsforest.runs.was_last_run_operational;
         self.diagnoser.record_status(program, status, was_operational);
     }
 

@@ -189,9 +189,7 @@ impl ClusterRecordStore {
         }
 
         let planted = document.membership.in_state(MemberState::Joining);
-        // A pair bootstrap relies on the generated configuration of the first two servers.
-        if EngineProperties::of(settings).reads_generated_config && planted.len() >= MIN_NODES_WITHOUT_WITNESS
-        {
+        if planted.len() >= MIN_NODES_WITHOUT_WITNESS {
             return Ok(record.and_then(|record| record.with_pair_bootstrap()));
         }
         Ok(record)

@@ -1,4 +1,4 @@
-//! Checks that a binary is the engine that a forest runs, and selects the standby server for NimsForest.
+//! Checks that a binary is the engine that a forest runs, and selects the nats-server beside NimsForest.
 //!
 //! NimsForest is only read and never executed here. Nothing is changed, apart from the cache of downloads.
 
@@ -76,7 +76,7 @@ pub(crate) fn require_forest_engine(
     }
 }
 
-/// Checks that `--standby-binary` is given only for an engine that has a standby server.
+/// Checks that `--standby-binary` is given only for NimsForest.
 ///
 /// # Errors
 /// Fails with `usage` otherwise.
@@ -91,7 +91,7 @@ pub(crate) fn require_standby_applies(
     }
 }
 
-/// The version that the standby server of a NimsForest binary must have. NimsForest cannot restart in a cluster with
+/// The version that a nats-server beside NimsForest must have. NimsForest cannot restart in a cluster with
 /// servers of another minor version than its own.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct StandbyServerRequirement {
@@ -103,6 +103,11 @@ impl StandbyServerRequirement {
     /// Reads the requirement from the contents of a NimsForest binary.
     pub(crate) fn of(nimsforest: &[u8]) -> Self {
         Self { embedded: NatsVersion::from_go_build_info(nimsforest).ok().flatten() }
+    }
+
+    /// Returns the requirement of a NimsForest whose server reports the version `embedded`.
+    pub(crate) fn beside(embedded: Option<NatsVersion>) -> Self {
+        Self { embedded }
     }
 
     /// Returns the release to download. An unknown embedded version is assumed to be of the tested minor version.
@@ -129,7 +134,7 @@ impl StandbyServerRequirement {
         version.require_supported(path.display())?;
         let Some(embedded) = self.conflict_with(version) else { return Ok(()) };
         let message = format!(
-            "NimsForest embeds NATS server {embedded}, but the standby server {} is version {version}; \
+            "NimsForest embeds NATS server {embedded}, but {} is version {version}; \
              nothing was changed",
             path.display()
         );
@@ -165,12 +170,13 @@ impl StandbyServerRequirement {
         }
 
         let message = format!(
-            "NimsForest needs nats-server {} for {architecture} as its standby server, but none is in \
+            "NimsForest needs nats-server {} for {architecture} beside it for users or with fewer than three nodes, but none is in \
              PATH{}",
             release.minor(),
             rejected.concat()
         );
-        let next = "pass its path with --standby-binary";
+        let next =
+            "put it there, or name it with engine.standby_binary in the spec, or with --standby-binary";
         downloader
             .obtain(release, architecture, CliError::new(Reason::BinaryMissing, message).with_next(next))
             .await

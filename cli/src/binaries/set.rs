@@ -80,7 +80,7 @@ pub(crate) struct NodeBinarySet {
 impl NodeBinarySet {
     /// Finds and validates the binaries for a forest that has none. The command line takes precedence, then the
     /// configuration, then the directory of morpheus and `PATH`. If that yields no suitable nats-server as the
-    /// engine or as NimsForest's standby server, `downloader` provides one.
+    /// engine or beside NimsForest, `downloader` provides one.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the binary that is missing or cannot run on the target platform.
@@ -106,7 +106,9 @@ impl NodeBinarySet {
         let engine = find_engine(engine_kind, args, config, &platform, downloader).await?;
 
         let mut witness = None;
-        if engine_kind == EngineKind::Nimsforest {
+        if engine_kind == EngineKind::Nimsforest
+            && (args.needs_auxiliary_server || args.standby_binary.is_some())
+        {
             witness = Some(find_standby_server(args, &engine.bytes, &platform, downloader).await?);
         }
 
@@ -349,7 +351,7 @@ async fn find_engine(
     BinaryWithSource::from_download(role, outcome, platform).await
 }
 
-/// Returns the standby server that the operator named, or else one that suits the binary `nimsforest`.
+/// Returns the nats-server that the operator named, or else one that suits the binary `nimsforest`.
 async fn find_standby_server(
     args: &args::NodeBinaryAndMachineArgs,
     nimsforest: &[u8],

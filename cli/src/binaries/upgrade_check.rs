@@ -161,8 +161,8 @@ impl PreUpgradeForestState {
         Ok(())
     }
 
-    /// Checks that a new NimsForest with this `requirement` can run next to the forest's servers, because an upgrade
-    /// does not replace the standby servers.
+    /// Checks that a new NimsForest with this `requirement` can run next to the forest's servers, as it must
+    /// during the upgrade.
     ///
     /// # Errors
     /// Fails with `nimsforest_no_server` if it embeds another minor version than a node runs.

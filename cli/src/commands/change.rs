@@ -197,6 +197,7 @@ impl<'a> Change<'a> {
 
     /// Returns the plan, after all of its checks. It changes no node.
     pub(super) async fn plan(&mut self) -> Result<Plan, CliError> {
+        self.provide_auxiliary_server().boxed_local().await?;
         let document = &self.target.document;
         let may_lower_server_limit = self.target.rolls_server_config
             && document
@@ -248,6 +249,7 @@ impl<'a> Change<'a> {
             named::require_binaries_used(&self.named, &plan.document)?;
         }
 
+        plan.note_nimsforest_nodes(&self.observed.document, self.executor.is_new);
         let spec = &plan.document.spec;
         if spec.keeps_backups() && spec.backup != self.observed.document.spec.backup {
             let cx = self.executor.cx;

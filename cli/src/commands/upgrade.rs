@@ -31,7 +31,7 @@ pub struct UpgradeArgs {
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
     /// Upgrade to this release of nats-server; morpheus offers to download it for the nodes' architecture. With NimsForest,
-    /// it replaces the standby and ingress servers, and must have the minor version that NimsForest embeds
+    /// it serves as the witness and the ingress servers, and must have the minor version that NimsForest embeds
     #[arg(long, value_name = "VERSION", group = "engine")]
     pub engine_version: Option<NatsVersion>,
     /// Path of the new engine binary: nats-server or NimsForest, whichever the forest runs. NimsForest also takes an

@@ -21,7 +21,7 @@ use crate::execute::Executor;
 use crate::machines::Provider;
 use crate::machines::binary_selection::{missing_binary_error, unsigned_binaries_error};
 use crate::machines::discovery::LocatedForest;
-use crate::plan::{BinaryRoles, RollingChange};
+use crate::plan::{BinaryRoles, RollingChange, auxiliary_server};
 use crate::record::ForestRecord;
 use crate::record::artifacts::{NodeBinaries, NodeBinaryKind, ShareArtifactRef};
 use crate::transport::StagingArea;
@@ -75,10 +75,14 @@ async fn inspect_complete_set(
     let architecture = requirements.map(|requirements| requirements.architecture);
     let platform = target_platform(provider, record, architecture, may_run_servers)?;
 
-    let kind = provider.registry_client().documents().read_signed(&record.id)?.spec.engine.kind;
-    let args = NodeBinaryAndMachineArgs { agent_binary: Some(agent.to_owned()), ..Default::default() };
+    let document = provider.registry_client().documents().read_signed(&record.id)?;
+    let args = NodeBinaryAndMachineArgs {
+        agent_binary: Some(agent.to_owned()),
+        needs_auxiliary_server: auxiliary_server::purpose(&document).is_some(),
+        ..Default::default()
+    };
     let config = EngineBinarySelectionConfig {
-        kind: kind.or(Some(EngineKind::NatsServer)),
+        kind: document.spec.engine.kind.or(Some(EngineKind::NatsServer)),
         binary: Some(engine.clone()),
     };
     let downloader = NatsServerDownloader { ui, env: &provider.env, dry_run: false };

@@ -143,7 +143,7 @@ impl Provider {
         }
     }
 
-    /// Caches NimsForest and its standby server, which no backup holds, and returns the names of the intact copies.
+    /// Caches NimsForest and any nats-server beside it, which no backup holds, and returns the names of the intact copies.
     pub(crate) fn cache_nimsforest(&self, record: &ForestRecord) -> Vec<String> {
         let binaries =
             record.binaries.as_ref().filter(|binaries| binaries.engine_kind == EngineKind::Nimsforest);

@@ -11,7 +11,7 @@ use forest_basics::reason::Reason;
 use forest_core::health::{AgentStep, HealthCheckName, HealthReport, ReconcileStepName};
 use tokio::time::Instant;
 
-/// Number of processes that may load a node's store in one wait: a standby server, NimsForest, and one after a crash.
+/// Number of processes that may load a node's store in one wait: two that time out, and the one that repairs it.
 const MAX_LOADING_PROCESSES: usize = 3;
 /// Time after which a reload counts as slow. A server that keeps exiting is configured again and again, but only briefly.
 const SLOW_RELOAD_DELAY: Duration = Duration::from_secs(3);

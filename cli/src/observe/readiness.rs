@@ -13,7 +13,7 @@ use crate::sanitize;
 /// The state of NimsForest that a command waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NimsforestGoal {
-    /// It has exited, and a standby server serves its node's replicas.
+    /// It has exited, and a held one serves its node's replicas.
     Suspended,
     /// It is operational, and its streams need no scale-up, for which it would stop again.
     Working,

@@ -15,7 +15,7 @@ use crate::record::artifacts::ShareArtifactRef;
 use crate::record::deployment::{self, SignedBinaries};
 
 impl Target {
-    /// Makes the nodes run `binaries` in the given `roles`. `version` is that of a new engine or standby server, if it
+    /// Makes the nodes run `binaries` in the given `roles`. `version` is that of a new engine or nats-server, if it
     /// is known.
     pub(crate) fn set_binaries(
         &mut self,
@@ -57,6 +57,25 @@ impl Target {
             document.spec.engine.version = version;
         }
         self.upgrade = Some(upgrade);
+        Ok(())
+    }
+
+    /// Like [`Self::set_binaries`], for the nats-server beside NimsForest. It joins an upgrade that the target has already.
+    pub(crate) fn add_auxiliary_server(
+        &mut self,
+        binaries: &SignedBinaries,
+        version: Option<NatsVersion>,
+    ) -> Result<(), CliError> {
+        let Some(upgrade) = &mut self.upgrade else {
+            return self.set_binaries(
+                binaries,
+                BinaryRoles { standby: true, ..BinaryRoles::default() },
+                version,
+                false,
+            );
+        };
+        (upgrade.roles.standby, upgrade.standby_version) = (true, version);
+        deployment::set(&mut self.document, binaries);
         Ok(())
     }
 }
@@ -108,8 +127,10 @@ impl Planner<'_> {
         let wanted_standby = wanted.witness.as_ref().filter(|_| upgrade.roles.standby);
         let needs_standby = |node: &NodeId| {
             let running = report(node).and_then(|report| report.binaries.standby.as_ref());
+            let has_none = report(node).is_some_and(|report| report.binaries.agent.is_some());
             wanted_standby.is_some_and(|wanted| {
-                running.map_or(is_new_standby || is_waiting(node), |digest| differs(digest, wanted))
+                running
+                    .map_or(is_new_standby || is_waiting(node) || has_none, |digest| differs(digest, wanted))
             })
         };
         let is_at_gate =
@@ -117,20 +138,17 @@ impl Planner<'_> {
 
         let nodes = self.order_turns(
             |node| needs_agent(node) || needs_engine(node) || needs_standby(node) || is_at_gate(node),
-            false,
+            // A dead node must not keep the others from getting a witness or an ingress server.
+            target.adds_auxiliary_server() && !upgrade.roles.agent && !upgrade.roles.engine,
         )?;
         let agents: Vec<NodeId> = nodes.iter().filter(|node| needs_agent(node)).cloned().collect();
         // An engine that is down reports the binary of its next start, and must be back before another one stops.
-        let changes_a_server = upgrade.roles.engine || upgrade.roles.standby;
-        let is_down = |node: &NodeId| changes_a_server && !report(node).is_some_and(is_engine_running);
-        // NimsForest keeps running while its node gets another standby binary, unless the witness is there too.
-        let runs_standby_binary = |node: &NodeId| {
-            report(node).is_none_or(|report| report.role != NimsforestRole::Active || report.witness)
-        };
+        let is_down = |node: &NodeId| upgrade.roles.engine && !report(node).is_some_and(is_engine_running);
+        // NimsForest keeps running while its node gets another nats-server, unless the witness is there too.
+        let has_witness = |node: &NodeId| report(node).is_some_and(|report| report.witness);
         let mut restarted = nodes.clone();
-        restarted.retain(|node| {
-            needs_engine(node) || is_down(node) || (needs_standby(node) && runs_standby_binary(node))
-        });
+        restarted
+            .retain(|node| needs_engine(node) || is_down(node) || (needs_standby(node) && has_witness(node)));
 
         let describe_digest =
             |binary: &ShareArtifactRef| format!("to the binary with SHA-256 {}", binary.sha256.hex_prefix(6));
@@ -160,7 +178,11 @@ impl Planner<'_> {
                 Some(version) if !is_rollback => format!("to nats-server {version}"),
                 _ => describe_digest(standby),
             };
-            let effect = "; it also runs the ingress servers, whose clients reconnect";
+            let effect = if target.adds_auxiliary_server() {
+                ""
+            } else {
+                "; the clients of ingress servers reconnect"
+            };
             self.describe(ChangeAction::Change, "engine.standby_binary", detail + effect);
         }
 
@@ -169,8 +191,10 @@ impl Planner<'_> {
         self.describe_restarts("engines", &restarted, cause);
 
         // Only the new agent knows how it starts NimsForest, so the safety check must allow for this restart.
-        let runs_nimsforest =
-            |node: &NodeId| report(node).is_some_and(|report| report.role == NimsforestRole::Active);
+        let runs_nimsforest = |node: &NodeId| {
+            report(node)
+                .is_some_and(|report| matches!(report.role, NimsforestRole::Active | NimsforestRole::Standby))
+        };
         let mut adopting = nodes.clone();
         adopting.retain(|node| {
             runs_nimsforest(node) && (needs_agent(node) || is_at_gate(node)) && !restarted.contains(node)

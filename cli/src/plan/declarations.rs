@@ -174,7 +174,7 @@ impl Target {
 
         let [old_engine, new_engine] = [&observed.document, &self.document].map(|document| {
             let binaries: SignedBinaries = deployment::section(document).unwrap_or_default();
-            // NimsForest is rehearsed on its standby server.
+            // NimsForest is rehearsed on the nats-server beside it, if there is one.
             binaries.map(|binaries| binaries.witness.unwrap_or(binaries.engine).sha256)
         });
 

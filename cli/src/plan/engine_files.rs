@@ -1,7 +1,7 @@
 //! Plans the deployment of NimsForest's files and of new variables.
 //!
-//! The signed document delivers them to all nodes, and every later start uses them. Only the active node therefore takes
-//! a turn, and the standby servers of the others keep running.
+//! The signed document delivers them to all nodes, and every later start uses them. A held NimsForest has not read its files
+//! yet, so a standby takes a turn only for other variables, or for another path of forest.yaml.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +13,7 @@ use forest_core::health::{GateState, NimsforestRole};
 use forest_core::nimsforest::diff::{diff_config, diff_text, secrets_in_config};
 use forest_core::signed_document::{EngineVariable, ForestDocument};
 use forest_core::spec::engine_files::EngineFiles;
+use forest_core::spec::server_config::ServerConfigState;
 
 use crate::error::CliError;
 use crate::plan::summary::{ChangeAction, PlannedChange};
@@ -57,14 +58,26 @@ impl Planner<'_> {
             return Err(CliError::new(Reason::NotHealthy, message).with_next(next));
         }
 
-        let is_active =
-            |node: &NodeId| observed.report(node).is_some_and(|report| report.role == NimsforestRole::Active);
-        let mut restarted = self.order_turns(is_active, true)?;
+        let has_role = |node: &NodeId, role| observed.report(node).is_some_and(|report| report.role == role);
+        let mut restarted = self.order_turns(|node| has_role(node, NimsforestRole::Active), true)?;
         if restarted.is_empty() {
             // NimsForest is moving, or its node is silent. The turn follows it to wherever it starts.
             let skips_silent_nodes = is_rollback && observed.reports().next().is_some();
             restarted.extend(self.order_turns(|_| true, skips_silent_nodes)?.pop());
         }
+
+        let changes_command = !observed.document.engine_variables().eq(target.document.engine_variables())
+            || observed.document.engine_files.forest_yaml() != wanted.forest_yaml();
+        let is_outdated = |node: &NodeId| {
+            let progress = observed.report(node).and_then(|report| report.server_config);
+            changes_command
+                || progress.is_some_and(|progress| progress.state == ServerConfigState::RestartNeeded)
+        };
+        let is_outdated_standby = |node: &NodeId| {
+            has_role(node, NimsforestRole::Standby) && is_outdated(node) && !restarted.contains(node)
+        };
+        let standbys = self.order_turns(is_outdated_standby, true)?;
+        restarted.splice(0..0, standbys.clone());
 
         // An interrupted turn may have left its gate open on the node that NimsForest has moved away from.
         let is_at_gate =
@@ -80,6 +93,7 @@ impl Planner<'_> {
             true => "to load the previous files and variables",
             false => "once, by a switchover if possible; it is rolled back if a script does not load",
         };
+        self.describe_restarts("standbys", &standbys, ", to get the variables");
         self.describe(ChangeAction::Restart, "NimsForest", detail);
         self.plan.summary.warnings.extend(describe_unset_variables(&target.document));
 

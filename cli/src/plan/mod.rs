@@ -10,6 +10,7 @@
 //! new nodes start with what has proved to work. Removals cannot be undone, and come last.
 
 mod admission;
+pub(crate) mod auxiliary_server;
 mod binaries;
 mod certificates;
 pub(crate) mod client_addresses;
@@ -113,6 +114,9 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.check_tls_ports()?;
     planner.check_automatic_certificates()?;
     planner.check_load_balancer()?;
+    if target.adds_auxiliary_server() {
+        planner.roll_binaries()?;
+    }
     planner.apply_settings()?;
     planner.roll_server_config()?;
 
@@ -193,7 +197,9 @@ impl Planner<'_> {
     }
 
     fn upgrade_and_restart(&mut self) -> Result<(), CliError> {
-        self.roll_binaries()?;
+        if !self.target.adds_auxiliary_server() {
+            self.roll_binaries()?;
+        }
         // New scripts may need the new binary. Its start loads them too, so they cause no second restart.
         self.roll_engine_files()?;
         self.restart_engines()?;

@@ -111,7 +111,7 @@ pub(crate) struct BinaryUpgrade {
     /// The spec's `engine.version` at that time.
     pub(crate) previous_version: Option<NatsVersion>,
     pub(crate) allow_downgrade: bool,
-    /// The version of a new standby server, if this command knows it. Only the plan shows it.
+    /// The version of a new nats-server beside NimsForest, if this command knows it. Only the plan shows it.
     #[serde(skip)]
     pub(crate) standby_version: Option<NatsVersion>,
 }

@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn agent_log_line_forwarded_from_a_child_process_is_recognized_for_every_kind_of_child() {
-        for child in ["engine", "witness", "admin-server", "ingress"] {
+        for child in ["engine", "witness", "ingress"] {
             assert!(is_forwarded_child_line(&format!("[1] ready child=\"{child}\"")), "{child}");
         }
     }

@@ -13,11 +13,17 @@ use url::Url;
 
 use crate::serde_as_text;
 
+use crate::reason::Reason;
+
 /// The variable from which NimsForest reads the path of node-info.json. The agent cannot start a NimsForest that lacks
 /// it, and no nats-server contains it.
 const NIMSFOREST_MARKER: &[u8] = b"NATS_CLUSTER_NODE_INFO";
 /// A reason code that identifies forest-agent and morpheus, which contain [`NIMSFOREST_MARKER`] too.
 const OWN_PROGRAM_MARKER: &[u8] = b"nimsforest_untested_version";
+/// The line that NimsForest prints before it starts its server. The agent holds it there.
+pub const NIMSFOREST_HOLD_LINE: &str = "Starting embedded NATS server";
+/// The line that it prints next, once the server is ready. A held NimsForest is blocked in that write.
+const NIMSFOREST_BLOCKED_LINE: &str = "Embedded NATS server started";
 const ELF_MAGIC: &[u8] = b"\x7fELF";
 
 /// The suffix of a binary that the share stores compressed with gzip. Digests are always those of the binary.
@@ -57,29 +63,47 @@ impl EngineKind {
     /// the program that it runs is unknown. `binary` is the path or URL that the error names.
     ///
     /// # Errors
-    /// Returns [`WrongEngineKindError`] if the binary is another program.
-    pub fn require_matching_binary(self, binary: &str, contents: &[u8]) -> Result<(), WrongEngineKindError> {
-        let has_marker = memmem::find(contents, NIMSFOREST_MARKER).is_some();
+    /// Returns [`UnsuitableEngineError`] if the binary is another program, or a NimsForest that cannot be held.
+    pub fn require_matching_binary(self, binary: &str, contents: &[u8]) -> Result<(), UnsuitableEngineError> {
+        let contains = |text: &[u8]| memmem::find(contents, text).is_some();
         let is_match = match self {
-            Self::NatsServer => !has_marker,
-            Self::Nimsforest if !contents.starts_with(ELF_MAGIC) => true,
-            Self::Nimsforest => has_marker && memmem::find(contents, OWN_PROGRAM_MARKER).is_none(),
+            Self::NatsServer => !contains(NIMSFOREST_MARKER),
+            Self::Nimsforest if !contents.starts_with(ELF_MAGIC) => return Ok(()),
+            Self::Nimsforest => contains(NIMSFOREST_MARKER) && !contains(OWN_PROGRAM_MARKER),
         };
         if !is_match {
-            return Err(WrongEngineKindError { binary: binary.to_owned(), expected: self });
+            return Err(UnsuitableEngineError::WrongKind { binary: binary.to_owned(), expected: self });
+        }
+
+        let mut lines = [NIMSFOREST_HOLD_LINE, NIMSFOREST_BLOCKED_LINE].into_iter();
+        if self == Self::Nimsforest
+            && let Some(line) = lines.find(|line| !contains(line.as_bytes()))
+        {
+            return Err(UnsuitableEngineError::CannotBeHeld { binary: binary.to_owned(), line });
         }
         Ok(())
     }
 }
 
-/// A binary is not the engine that it is meant to be.
+/// A binary cannot serve as the engine that it is meant to be. `binary` is its path or URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{binary} is not a {} binary", .expected.display_name())]
-pub struct WrongEngineKindError {
-    /// The path or URL of the binary.
-    pub binary: String,
-    /// The engine that the binary should have been.
-    pub expected: EngineKind,
+#[expect(missing_docs, reason = "the messages describe the fields")]
+pub enum UnsuitableEngineError {
+    #[error("{binary} is not a {} binary", .expected.display_name())]
+    WrongKind { binary: String, expected: EngineKind },
+    #[error("{binary} cannot be held as a standby, because it lacks the log line \"{line}\"")]
+    CannotBeHeld { binary: String, line: &'static str },
+}
+
+impl UnsuitableEngineError {
+    /// Returns the reason code of the error.
+    #[must_use]
+    pub fn reason(&self) -> Reason {
+        match self {
+            Self::WrongKind { .. } => Reason::BinaryKind,
+            Self::CannotBeHeld { .. } => Reason::NimsforestCannotBeHeld,
+        }
+    }
 }
 
 /// Download source of an uncompressed binary. The digest is mandatory, because the file will be executed.
@@ -250,7 +274,20 @@ mod tests {
                 .map(|kind| kind.require_matching_binary("/bin/engine", contents).is_ok())
         };
         assert_eq!(accepted(b"\x7fELF path\tgithub.com/nats-io/nats-server/v2"), [true, false]);
-        assert_eq!(accepted(b"\x7fELF JETSTREAM_DIRNATS_CLUSTER_NODE_INFO"), [false, true]);
+        let nimsforest =
+            format!("\x7fELF NATS_CLUSTER_NODE_INFO{NIMSFOREST_HOLD_LINE}{NIMSFOREST_BLOCKED_LINE}");
+        assert_eq!(accepted(nimsforest.as_bytes()), [false, true]);
         assert_eq!(accepted(b"#!/bin/sh\nexec engine\n"), [true, true]);
+    }
+
+    #[test]
+    fn nimsforest_without_a_line_at_which_it_is_held_is_refused() {
+        let contents = format!("\x7fELF NATS_CLUSTER_NODE_INFO{NIMSFOREST_HOLD_LINE}");
+
+        let error =
+            EngineKind::Nimsforest.require_matching_binary("forest", contents.as_bytes()).unwrap_err();
+
+        assert_eq!(error.reason(), Reason::NimsforestCannotBeHeld);
+        assert!(error.to_string().contains(NIMSFOREST_BLOCKED_LINE), "{error}");
     }
 }

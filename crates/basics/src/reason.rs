@@ -411,7 +411,7 @@ reasons_with_those_of_commands! {
     EngineReloadUnconfirmed = "engine_reload_unconfirmed", "wait for the agent to retry the reload";
 
     section "NimsForest";
-    /// A standby nats-server is preparing the store for the next start of NimsForest.
+    /// NimsForest is held on the active node while the agent prepares its streams.
     NimsforestPreparingStore = "nimsforest_preparing_store",
         "wait for NimsForest to start, which it does as soon as its store is ready";
     /// NimsForest is stopped while a command restores or repairs its streams.
@@ -419,10 +419,20 @@ reasons_with_those_of_commands! {
         "wait for the command to finish; if it was interrupted, run `morpheus node repair FOREST`";
     /// NimsForest is running but not fully operational, or no node has taken it over yet.
     NimsforestNotReady = "nimsforest_not_ready", "wait; if this persists, check the NimsForest log";
-    /// NimsForest cannot start, because its standby nats-server is missing or lacks the minor version that it embeds.
+    /// The node needs a nats-server beside NimsForest, and that is missing or lacks the minor version that NimsForest embeds.
     NimsforestNoServer = "nimsforest_no_server",
-        "install a nats-server of that minor version at the path of engine.server.binary; the agent then \
-         resumes automatically";
+        "add one with `morpheus upgrade FOREST --engine-version 2.12.8`, or on a hand-made node install it at the path of \
+         engine.server.binary";
+    /// This build of NimsForest cannot be held between the start of its server and that of its application, so it cannot
+    /// be a standby.
+    NimsforestCannotBeHeld = "nimsforest_cannot_be_held",
+        "use a build of NimsForest that docs/guides/nimsforest.md names; a script that starts it must leave its \
+         standard output alone";
+    /// NimsForest has exited, because its store needs more than ten seconds to load after a kill or a power failure. A
+    /// nats-server can load it, and leave it in a state that loads quickly.
+    NimsforestSlowLoad = "nimsforest_slow_load",
+        "wait for the agent's repair; if the forest has no nats-server for that, add one with `morpheus upgrade FOREST \
+         --engine-version 2.12.8`";
     /// The node that runs NimsForest is unreachable, and a forest of two nodes cannot fail over
     /// automatically.
     NimsforestNoFailover = "nimsforest_no_failover",
@@ -440,6 +450,10 @@ reasons_with_those_of_commands! {
     /// allows.
     StoreSyncSlow = "store_sync_slow",
         "stop other programs that write much to the file system of engine.data_dir, or give the store its own volume";
+    /// The file system of NimsForest's store cannot sync every write, so a power failure of several nodes can lose the
+    /// messages of the last second.
+    StoreSyncUnsupported = "store_sync_unsupported",
+        "put engine.data_dir on ext4 or XFS, or accept this by setting `jetstream.sync: 1s` in the spec";
     /// NimsForest failed to start, because consumers from its previous run still exist on its work queue
     /// stream.
     NimsforestWorkQueue = "nimsforest_work_queue",

@@ -59,7 +59,7 @@ pub const CONTENT_TYPE: &str = "application/health+json";
 pub enum NimsforestRole {
     /// NimsForest is running or starting on this node.
     Active,
-    /// The node runs a standby nats-server, and NimsForest can fail over to it.
+    /// The node runs a held NimsForest, which can take over.
     Standby,
     /// The node is neither active nor standby for NimsForest, or the forest's engine is plain nats-server.
     #[default]
@@ -225,9 +225,9 @@ pub struct NimsforestStartResult {
 pub struct RunningBinaries {
     /// The digest of forest-agent.
     pub agent: Option<String>,
-    /// The digest of the running engine. On a standby node, and while the engine is down, that of the installed one.
+    /// The digest of the running engine. While the engine is down, that of the installed one.
     pub engine: Option<String>,
-    /// With NimsForest, the digest of the nats-server for the standby server, the witness and the ingress server. It is
+    /// With NimsForest, the digest of the nats-server for the witness and the ingress server. It is
     /// absent while one of them still runs a binary that has been replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<String>,
@@ -629,7 +629,7 @@ impl HealthReport {
     #[must_use]
     pub fn describe_engine(&self) -> String {
         let program = match self.role {
-            NimsforestRole::Standby => "a standby nats-server",
+            NimsforestRole::Standby => "a held NimsForest with nats-server",
             _ if self.engine.kind == EngineKind::Nimsforest.as_str() => "NimsForest with nats-server",
             _ => "nats-server",
         };
@@ -684,7 +684,7 @@ mod tests {
         for (kind, role, expected) in [
             ("nats-server", NimsforestRole::None, "nats-server 2.12.8"),
             ("nimsforest", NimsforestRole::Active, "NimsForest with nats-server 2.12.8"),
-            ("nimsforest", NimsforestRole::Standby, "a standby nats-server 2.12.8"),
+            ("nimsforest", NimsforestRole::Standby, "a held NimsForest with nats-server 2.12.8"),
         ] {
             (report.engine.kind, report.role) = (kind.to_owned(), role);
             assert_eq!(report.describe_engine(), expected);

@@ -12,13 +12,15 @@ use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io::{self, Read as _, Write as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use forest_shared_file::safe_open::{self, FileReadRefusalReason};
-use rustix::fs::{AtFlags, Dir, FileType, Gid, Mode, OFlags, Stat, Uid};
+use rustix::fs::{
+    AtFlags, Dir, FileType, Gid, IFlags, Mode, OFlags, Stat, Uid, ioctl_getflags, ioctl_setflags,
+};
 use rustix::io::Errno;
 
 use crate::atomic_file::{self, FileError};
@@ -32,6 +34,8 @@ const MAX_LISTING_BYTES: usize = 48 << 20;
 const MAX_DEPTH: u32 = 32;
 /// Number of bytes that [`EngineOwnedDir::test_write`] writes.
 const WRITE_TEST_BYTES: usize = 1 << 20;
+/// The file that shows whether a directory passes its attributes on.
+const ATTRIBUTE_TEST_FILE: &str = ".attribute-test";
 
 /// The numeric user and group that own a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -338,6 +342,57 @@ impl EngineOwnedDir {
         self.chown(owner)
     }
 
+    /// Returns whether the directory is on a tmpfs.
+    ///
+    /// # Errors
+    /// Fails if the file system reports an I/O error.
+    pub fn is_in_memory(&self) -> io::Result<bool> {
+        Ok(nix::sys::statfs::fstatfs(&self.fd)?.filesystem_type() == nix::sys::statfs::TMPFS_MAGIC)
+    }
+
+    /// Sets or clears the sync attribute (`chattr +S`) of the directory and of everything in it. A write to such a file
+    /// returns only once it is on disk, and a new file inherits the attribute. This call blocks.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::Unsupported`] if the file system lacks the attribute, or does not pass it on.
+    pub fn set_sync_attribute(&self, is_set: bool) -> io::Result<()> {
+        let owner = Uid::from_raw(self.owner()?.uid);
+        let change = || {
+            // Only a file's owner may change its attributes. Linux keeps credentials per thread.
+            if owner != rustix::process::geteuid() {
+                rustix::thread::set_thread_uid(owner)?;
+            }
+            self.set_sync_flags(is_set)?;
+
+            if_exists(self.remove(ATTRIBUTE_TEST_FILE))?;
+            let new_file = self.create_file(ATTRIBUTE_TEST_FILE)?;
+            self.remove(ATTRIBUTE_TEST_FILE)?;
+            let is_inherited = ioctl_getflags(&new_file)?.contains(IFlags::SYNC) == is_set;
+            if is_inherited { Ok(()) } else { Err(io::ErrorKind::Unsupported.into()) }
+        };
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, change)?;
+            thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread has panicked")))
+        })
+    }
+
+    /// A directory comes before its entries, so that none is created in between without the attribute.
+    fn set_sync_flags(&self, is_set: bool) -> io::Result<()> {
+        set_sync_flag(&self.fd, is_set)?;
+        for name in self.list()? {
+            let change = || match self.stat(&name)? {
+                // Such as `lost+found`, or the agent's own files.
+                stat if stat.st_uid != rustix::process::geteuid().as_raw() => Ok(()),
+                stat if FileType::from_raw_mode(stat.st_mode).is_dir() => {
+                    self.subdir(&name)?.set_sync_flags(is_set)
+                }
+                _ => set_sync_flag(self.open_file(&name)?, is_set),
+            };
+            if_exists(change())?;
+        }
+        Ok(())
+    }
+
     /// Returns a hash of the names, sizes and change times of everything below the directory.
     ///
     /// # Errors
@@ -399,6 +454,21 @@ impl EngineOwnedDir {
     }
 }
 
+fn set_sync_flag(file: impl AsFd, is_set: bool) -> io::Result<()> {
+    let change = || {
+        let mut flags = ioctl_getflags(&file)?;
+        if flags.contains(IFlags::SYNC) == is_set {
+            return Ok(());
+        }
+        flags.set(IFlags::SYNC, is_set);
+        ioctl_setflags(&file, flags)
+    };
+    match change() {
+        Err(Errno::NOTTY | Errno::OPNOTSUPP | Errno::INVAL) => Err(io::ErrorKind::Unsupported.into()),
+        result => Ok(result?),
+    }
+}
+
 fn chown_if_different(fd: &OwnedFd, owner: FileOwner) -> io::Result<()> {
     if FileOwner::of(&rustix::fs::fstat(fd)?) == owner {
         return Ok(());
@@ -448,6 +518,25 @@ mod tests {
         assert!(store.create_file("linked-file").is_err());
         assert_eq!(store.read("inner/block").unwrap(), b"data");
         assert_eq!(if_exists(store.read("inner/missing")).unwrap(), None);
+    }
+
+    #[test]
+    fn sync_attribute_reaches_old_and_new_files_and_can_be_cleared() {
+        let (root, store) = store_with_canary();
+        let is_set = |name: &str| {
+            let file = File::open(root.path().join(name)).unwrap();
+            ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::SYNC))
+        };
+
+        let result = store.set_sync_attribute(true);
+        fs::write(root.path().join("store/inner/new"), "data").unwrap();
+
+        // The temporary directory may be in memory.
+        let is_supported = !result.is_err_and(|err| err.kind() == io::ErrorKind::Unsupported);
+        assert_eq!(is_set("store/inner/block") && is_set("store/inner/new"), is_supported);
+        assert!(!is_set("outside/canary"));
+        drop(store.set_sync_attribute(false));
+        assert!(!is_set("store/inner/block") && !is_set("store/inner/new"));
     }
 
     #[test]

@@ -180,18 +180,6 @@ impl NatsClient {
             .map(drop)
     }
 
-    /// Asks the meta leader to hand over to `node` unless that leads already. This needs the system account.
-    ///
-    /// # Errors
-    /// Fails if the request is refused or times out.
-    pub async fn transfer_meta_leadership(&self, node: &str) -> NatsResult<()> {
-        match self.jetstream_request("META.LEADER.STEPDOWN", &json!({"placement": {"preferred": node}})).await
-        {
-            Err(err) if err.is(NatsApiErrorKind::AlreadyLeader) => Ok(()),
-            result => result.map(drop),
-        }
-    }
-
     /// Returns the qualified names of all streams known to the meta group, in the accounts that this client reaches.
     ///
     /// # Errors

@@ -13,6 +13,7 @@ pub mod hedge;
 pub mod leadership;
 pub mod liveness;
 pub mod messages;
+pub mod meta_leader;
 pub mod monitor;
 pub mod mover;
 pub mod mqtt;

@@ -3,12 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use forest_basics::error::{format_chain, root_cause_message};
+use forest_basics::error::root_cause_message;
 use forest_basics::http::{self, BodyReadError};
 use forest_core::nats::monitor::{
     Accstatz, Connz, ConnzEntry, Healthz, HealthzDetails, Jsz, Raftz, Routez, StreamDetail, Varz,
 };
-use futures::future::try_join_all;
 use reqwest::{Client, StatusCode};
 use serde::de::DeserializeOwned;
 
@@ -20,8 +19,6 @@ const MAX_PEER_RESPONSE_BYTES: usize = 256 << 10;
 /// Maximum response size in bytes for endpoints that are queried only on the local server. Even a large forest stays
 /// far below it.
 const MAX_LOCAL_RESPONSE_BYTES: usize = 4 << 20;
-/// Timeout for a one-off request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of `/healthz` requests while the response is inconclusive.
 const MAX_HEALTHZ_ATTEMPTS: usize = 5;
 const CONNZ_PATH: &str = "/connz?limit=256";
@@ -29,29 +26,10 @@ const CLOSED_CONNZ_PATH: &str = "/connz?state=closed&sort=stop&limit=256";
 const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 const JSZ_CONSUMERS_PATH: &str = "/jsz?accounts=true&streams=true&consumers=true&config=true&raft=true";
-const JSZ_RAFT_GROUPS_PATH: &str = "/jsz?accounts=true&streams=true&raft=true";
 const RAFTZ_PATH: &str = "/raftz";
 const HEALTHZ_DETAILS_PATH: &str = "/healthz?details=true";
-const SUBSCRIPTIONS_PATH: &str = "/connz?subs=true";
-const SYSTEM_ACCOUNTZ_PATH: &str = "/accountz?acc=%24SYS";
 /// Maximum size in bytes of a response that grows with the streams or consumers. Each takes up to about 1 kB.
 const MAX_LISTING_RESPONSE_BYTES: usize = 32 << 20;
-
-/// Checks that the servers at these monitoring addresses have all caught up with the meta group and admit clients.
-/// Call this before scaling a stream up.
-///
-/// The leader reports a returning server as current as soon as it makes contact. That server may still have the Raft
-/// log of a replica that was removed while it was down. Because the Raft group keeps its name, the server reuses that
-/// log and refuses its vote. If one more server then goes down, the stream has no leader (measured with 2.12.8). Some
-/// servers keep such a log after they have caught up. The agent of a standby server deletes it before it admits clients.
-///
-/// # Errors
-/// Fails with the address of a server that has not caught up or does not respond.
-pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> NatsResult<()> {
-    let to_error = |err: reqwest::Error| NatsServerRequestError::new("/healthz", format_chain(&err));
-    let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_error)?;
-    try_join_all(servers.into_iter().map(|addr| monitor.check_caught_up_and_open(addr))).await.map(drop)
-}
 
 /// HTTP client for the monitoring port of any server. It keeps connections open between probes.
 #[derive(Debug, Clone)]
@@ -128,55 +106,10 @@ impl MonitoringClient {
         index("committed").is_some() && index("applied") >= index("committed")
     }
 
-    /// Returns the client `name` of the server at `addr`, and the reply subjects of its JetStream API requests that
-    /// have had no response. Returns `None` if there is no such client.
-    ///
-    /// The server passes these requests to the system account, which lists each one until it is answered (see
-    /// `findings/nats-server-drops-api-requests-before-its-routes-are-up.sh`).
-    ///
-    /// # Errors
-    /// Fails if no valid response arrives in time.
-    pub async fn unanswered_requests(
-        &self,
-        addr: SocketAddr,
-        name: &str,
-    ) -> NatsResult<Option<(ConnzEntry, Vec<String>)>> {
-        let accountz: serde_json::Value = self.get_json(addr, SYSTEM_ACCOUNTZ_PATH).await?;
-        let connz: Connz = self.get_json(addr, SUBSCRIPTIONS_PATH).await?;
-        let is_requester = |client: &ConnzEntry| client.name == name && !client.subscriptions_list.is_empty();
-        let Some(client) = connz.connections.into_iter().find(is_requester) else {
-            return Ok(None);
-        };
-        let inboxes = || client.subscriptions_list.iter().filter_map(|subject| subject.strip_suffix('*'));
-        let responses = accountz["account_detail"]["responses"].as_object().into_iter().flatten();
-        let replies = responses
-            .filter_map(|(_, response)| response["subject"].as_str())
-            .filter(|reply| inboxes().any(|inbox| reply.starts_with(inbox)))
-            .map(str::to_owned)
-            .collect();
-        Ok(Some((client, replies)))
-    }
-
     /// Returns whether the server at `addr` reports that it has had no meta leader since it started.
     pub async fn has_never_had_meta_leader(&self, addr: SocketAddr) -> bool {
         let raftz: serde_json::Value = self.get_json(addr, "/raftz?group=_meta_").await.unwrap_or_default();
         raftz["$SYS"]["_meta_"]["ever_had_leader"] == false
-    }
-
-    async fn check_caught_up_and_open(&self, addr: SocketAddr) -> NatsResult<()> {
-        self.check_caught_up(addr).await?;
-        if self.varz(addr).await?.max_connections < 0 {
-            return Err(request_error(addr, "/varz", "the server does not admit clients yet"));
-        }
-        Ok(())
-    }
-
-    /// Fetches `/jsz` with the name of each stream's Raft group from the server at `addr`.
-    ///
-    /// # Errors
-    /// Fails if no valid response arrives in time.
-    pub async fn jsz_with_raft_groups(&self, addr: SocketAddr) -> NatsResult<Jsz> {
-        self.get_json(addr, JSZ_RAFT_GROUPS_PATH).await
     }
 
     /// Returns whether the full `/healthz` of the server at `addr` reports a write error of the meta group, a consumer
@@ -305,8 +238,8 @@ impl MonitoringClient {
         let url = format!("http://{}{path}", dial_address(addr));
         let max_bytes = match path {
             _ if path.starts_with("/jsz?") || path.starts_with(RAFTZ_PATH) => MAX_LISTING_RESPONSE_BYTES,
-            HEALTHZ_DETAILS_PATH | SUBSCRIPTIONS_PATH => MAX_LISTING_RESPONSE_BYTES,
-            CONNZ_PATH | CLOSED_CONNZ_PATH | ROUTEZ_PATH | SYSTEM_ACCOUNTZ_PATH => MAX_LOCAL_RESPONSE_BYTES,
+            HEALTHZ_DETAILS_PATH => MAX_LISTING_RESPONSE_BYTES,
+            CONNZ_PATH | CLOSED_CONNZ_PATH | ROUTEZ_PATH => MAX_LOCAL_RESPONSE_BYTES,
             _ => MAX_PEER_RESPONSE_BYTES,
         };
         let (status, body) = self.get_bytes(&url, max_bytes).await?;

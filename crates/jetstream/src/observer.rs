@@ -24,12 +24,6 @@ const PAUSE_PER_STREAM: Duration = Duration::from_millis(10);
 pub trait ClusterObserver: Debug + Send + Sync {
     /// Returns an inventory whose reading starts after this call.
     fn inventory(&self) -> BoxFuture<'_, NatsResult<Arc<StreamInventory>>>;
-
-    /// Fails while a server that has just returned could reuse an old Raft log for a new replica. See
-    /// [`check_all_caught_up`](crate::monitor::check_all_caught_up).
-    fn check_ready_for_replicas(&self) -> BoxFuture<'_, NatsResult<()>> {
-        Box::pin(async { Ok(()) })
-    }
 }
 
 /// Waits until a node that is not `ignored` has been down for ten seconds, and returns a message that names it. A server

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsResult, NatsServerRequestError};
-use crate::system;
+use crate::meta_leader::MetaLeaderClient;
 
 /// Time for which a meta leader must keep refusing peer-removes to count as stuck. A real change takes one round of
 /// votes, and a leader that gets no votes for this long steps down by itself.
@@ -49,12 +48,12 @@ impl PeerRemover {
     /// leader step down, because `name` may become the next leader.
     pub async fn remove(
         &self,
-        nats: &NatsClient,
+        client: &MetaLeaderClient,
         name: &str,
         leader: &str,
         request_timeout: Duration,
     ) -> NatsResult<()> {
-        let result = system::peer_remove(nats, name, request_timeout).await;
+        let result = client.peer_remove(name, request_timeout).await;
         let refusing_leader = match &result {
             Err(err) if err.is(NatsApiErrorKind::MemberChangeInProgress) => Some(leader),
             _ => None,
@@ -66,7 +65,7 @@ impl PeerRemover {
 
         match result {
             Err(err) if is_stuck => {
-                let cause = match system::step_down_meta_leader(nats, request_timeout).await {
+                let cause = match client.step_down(request_timeout).await {
                     Ok(()) => format!("{}; made the stuck meta leader {leader} step down", err.cause),
                     Err(step_down_error) => format!(
                         "{}; stuck meta leader {leader} did not step down: {step_down_error}",

@@ -14,10 +14,12 @@ use sha2::{Digest, Sha256};
 
 use crate::api::node_tag;
 use crate::client::NatsClient;
-use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
+use crate::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use crate::hedge::hedge_request;
+use crate::meta_leader::MetaLeaderClient;
 
-const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
+pub(crate) const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
+pub(crate) const JSZ_SUBJECT: &str = "$SYS.REQ.SERVER.PING.JSZ";
 
 /// The meta group, as reported by its leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -128,7 +130,6 @@ pub async fn fetch_meta_group_from(
     leader_id: Option<&str>,
     request_timeout: Duration,
 ) -> NatsResult<Option<MetaGroup>> {
-    let subject = "$SYS.REQ.SERVER.PING.JSZ";
     let leader_subject = leader_id.map(|id| format!("$SYS.REQ.SERVER.{id}.JSZ"));
     let is_first_attempt = AtomicBool::new(true);
 
@@ -145,12 +146,12 @@ pub async fn fetch_meta_group_from(
                 result => return result.map(Some),
             }
         }
-        nats.try_request(subject, request.clone().into(), request_timeout).await
+        nats.try_request(JSZ_SUBJECT, request.clone().into(), request_timeout).await
     });
 
     let Some(mut reply) = response.await? else { return Ok(None) };
     let data = reply.get_mut("data").map(Value::take).unwrap_or_else(|| json!({}));
-    Ok(MetaGroup::from_jsz(&nats.parse_response(subject, data)?))
+    Ok(MetaGroup::from_jsz(&nats.parse_response(JSZ_SUBJECT, data)?))
 }
 
 /// Fetches the tags and version of the server `name`.
@@ -270,14 +271,6 @@ pub async fn fetch_account_traffic(
     nats.request_monitoring("$SYS.REQ.ACCOUNT.PING.STATZ", &options, request_timeout).await
 }
 
-/// Asks the meta leader to step down.
-///
-/// # Errors
-/// Fails if a request is refused or times out.
-pub async fn step_down_meta_leader(nats: &NatsClient, request_timeout: Duration) -> NatsResult<()> {
-    nats.request(META_STEP_DOWN_SUBJECT, "".into(), request_timeout).await.map(drop)
-}
-
 /// Asks the meta leader to transfer leadership to the server that has `tag`.
 ///
 /// # Errors
@@ -314,21 +307,11 @@ pub(crate) async fn transfer_meta_leader_to_oldest_server(nats: &NatsClient) -> 
                 }
             }
             let Some(node) = oldest.1 else { return Ok(()) };
-            nats.transfer_meta_leadership(node).await?;
+            MetaLeaderClient::Login(nats.clone()).transfer_to(node, REQUEST_TIMEOUT).await?;
         }
         poller
             .pause_or(NatsServerRequestError::new("meta leadership transfer", "no suitable meta leader"))
             .await?;
-    }
-}
-
-/// Peer-removes the server `name` from the meta group, which disables JetStream on it if it is running. Succeeds if the
-/// server is no longer a member.
-pub(crate) async fn peer_remove(nats: &NatsClient, name: &str, request_timeout: Duration) -> NatsResult<()> {
-    let body = json!({"peer": "", "peer_id": voter_peer_id(name)}).to_string();
-    match nats.request("$JS.API.SERVER.REMOVE", body.into(), request_timeout).await {
-        Err(err) if err.is(NatsApiErrorKind::ServerNotMember) => Ok(()),
-        result => result.map(drop),
     }
 }
 

@@ -27,8 +27,10 @@ pub(super) enum InjectedNimsforestFault {
     ServerOnly,
     /// The fake NimsForest shows none of its handlers in `/stacksz`, as a build with another NATS client would.
     Opaque,
-    /// The fake NimsForest exits immediately with this code.
+    /// The fake NimsForest exits with this code: at once, or if it comes from the file, at its release.
     Exit(u8),
+    /// The fake NimsForest starts its application without waiting for its output to be read.
+    Unholdable,
     /// The fake NimsForest ignores SIGTERM and SIGINT.
     IgnoreTerm,
     /// The fake NimsForest logs 100 MB as fast as it can.
@@ -45,6 +47,7 @@ impl FromStr for InjectedNimsforestFault {
             "half_start" => Ok(Self::HalfStart),
             "stuck" => Ok(Self::Stuck),
             "server_only" => Ok(Self::ServerOnly),
+            "unholdable" => Ok(Self::Unholdable),
             "opaque" => Ok(Self::Opaque),
             "ignore_term" => Ok(Self::IgnoreTerm),
             "flood" => Ok(Self::Flood),

@@ -17,7 +17,7 @@ use super::library::EmulatedGoJetStreamClient;
 use super::record::NimsforestEventLogWriter;
 use super::registry::{self, ForestAndNodeIds};
 use super::settings::FakeNimsforestConfig;
-use super::{OPERATIONAL_LINE, configured, fail, monitor, print_line, server};
+use super::{OPERATIONAL_LINE, SERVER_STARTED_LINE, configured, fail, log, monitor, print_line, server};
 
 /// Delay between starting the fake NimsForest's last component and reporting that the process is operational.
 const OPERATIONAL_DELAY: Duration = Duration::from_millis(500);
@@ -39,13 +39,14 @@ pub(super) async fn run(settings: &FakeNimsforestConfig) -> ExitCode {
         Err(err) => return fail(&format!("❌ Failed to watch signals: {err}")),
     };
     match start(settings) {
-        Ok((server, event_log)) => supervise(settings, server, signals, &event_log).await,
+        Ok((server, node)) => supervise(settings, server, signals, &node).await,
         Err(line) => fail(&line.to_string()),
     }
 }
 
-/// Loads the cluster configuration and spawns the embedded nats-server. An error holds the line to log before exiting.
-fn start(settings: &FakeNimsforestConfig) -> anyhow::Result<(Child, NimsforestEventLogWriter)> {
+/// Loads the cluster configuration and spawns the embedded nats-server. Returns it with the name of the node. An
+/// error holds the line to log before exiting.
+fn start(settings: &FakeNimsforestConfig) -> anyhow::Result<(Child, String)> {
     print_line("Loading cluster configuration...");
     let text = std::fs::read_to_string(&settings.node_info).ok();
     let info = registry::parse_node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
@@ -61,10 +62,7 @@ fn start(settings: &FakeNimsforestConfig) -> anyhow::Result<(Child, NimsforestEv
         _ => print_line(&format!("  peers: {peers:?}")),
     }
     print_line("Starting embedded NATS server...");
-    let child = spawn(settings, &info, own_ip, &peers)?;
-    let event_log = NimsforestEventLogWriter::start_run(&settings.event_log, &info.node);
-    let event_log = event_log.map_err(|err| anyhow!("{}: {err}", settings.event_log.display()))?;
-    Ok((child, event_log))
+    Ok((spawn(settings, &info, own_ip, &peers)?, info.node))
 }
 
 fn spawn(
@@ -104,11 +102,11 @@ async fn supervise(
     settings: &FakeNimsforestConfig,
     mut server: Child,
     mut signals: UnixSignalListeners,
-    event_log: &NimsforestEventLogWriter,
+    node: &str,
 ) -> ExitCode {
     let stoppable = settings.fault != Some(InjectedNimsforestFault::IgnoreTerm);
     let mut server_running = true;
-    let application = run_application(settings, server.id().unwrap_or_default(), event_log);
+    let application = run_application(settings, server.id().unwrap_or_default(), node);
     tokio::pin!(application);
     loop {
         tokio::select! {
@@ -126,7 +124,7 @@ async fn supervise(
             _ = signals.term.recv(), if stoppable => break shut_down(server).await,
             _ = signals.int.recv(), if stoppable => break shut_down(server).await,
             _ = signals.lame_duck.recv() => server::signal(&server, Signal::USR2),
-            _ = signals.reload.recv() => print_line("[ERR] Failed to reload server configuration"),
+            _ = signals.reload.recv() => log("[ERR] Failed to reload server configuration"),
         }
     }
 }
@@ -134,17 +132,12 @@ async fn supervise(
 /// Starts and runs the fake NimsForest application on top of its embedded nats-server. Returns only on a fatal error,
 /// with the line to log before exiting.
 #[expect(clippy::disallowed_methods, reason = "the delay imitates NimsForest's start")]
-async fn run_application(
-    settings: &FakeNimsforestConfig,
-    server: u32,
-    event_log: &NimsforestEventLogWriter,
-) -> String {
+async fn run_application(settings: &FakeNimsforestConfig, server: u32, node: &str) -> String {
     let goroutines = Goroutines::default();
-    let is_opaque = settings.fault == Some(InjectedNimsforestFault::Opaque);
     tokio::task::spawn(monitor::serve(
         settings.listen_address(settings.monitor_port),
         settings.server_monitor_address(),
-        if is_opaque { Goroutines::default() } else { goroutines.clone() },
+        goroutines.clone(),
     ));
 
     // Keep waiting while the server process runs, because it may only be slow on a loaded machine.
@@ -157,6 +150,10 @@ async fn run_application(
             Err(_) => return SERVER_TIMEOUT_MESSAGE.to_owned(),
         }
     };
+    let (settings, event_log) = &match wait_for_release(settings, node, port).await {
+        Ok(released) => released,
+        Err(err) => return err.to_string(),
+    };
     if let Some(line) = apply_startup_fault(settings).await {
         return line;
     }
@@ -166,6 +163,9 @@ async fn run_application(
         Ok(client) => client,
         Err(err) => return format!("❌ Failed to connect to embedded NATS: {err}"),
     };
+    if settings.fault == Some(InjectedNimsforestFault::Unholdable) {
+        return std::future::pending().await;
+    }
     if settings.fault == Some(InjectedNimsforestFault::ServerOnly) {
         // One idle subscription lets the agent follow its work.
         if let Ok(inbox) = client.subscribe(client.new_inbox()).await {
@@ -174,6 +174,8 @@ async fn run_application(
         }
         return report_operational(event_log).await;
     }
+    let is_opaque = settings.fault == Some(InjectedNimsforestFault::Opaque);
+    let goroutines = if is_opaque { Goroutines::default() } else { goroutines };
     print_line("Initializing core components...");
     let library = EmulatedGoJetStreamClient { client, request_timeout: settings.request_timeout };
     let application = match FakeNimsforestApplication::start(library, goroutines).await {
@@ -186,6 +188,26 @@ async fn run_application(
     }
     tokio::time::sleep(OPERATIONAL_DELAY).await;
     report_operational(event_log).await
+}
+
+/// Prints the line at which a held NimsForest blocks. Its server and its signal handlers keep running meanwhile.
+async fn wait_for_release(
+    settings: &FakeNimsforestConfig,
+    node: &str,
+    port: u16,
+) -> anyhow::Result<(FakeNimsforestConfig, NimsforestEventLogWriter)> {
+    if settings.fault != Some(InjectedNimsforestFault::Unholdable) {
+        let (printed_tx, printed) = tokio::sync::oneshot::channel();
+        std::thread::spawn(move || {
+            print_line(&format!("✅ {SERVER_STARTED_LINE} at nats://0.0.0.0:{port}"));
+            printed_tx.send(())
+        });
+        printed.await?;
+    }
+
+    let event_log = NimsforestEventLogWriter::start_run(&settings.event_log, node, std::process::id());
+    let event_log = event_log.with_context(|| settings.event_log.display().to_string())?;
+    Ok((settings.with_next_fault()?, event_log))
 }
 
 async fn report_operational(event_log: &NimsforestEventLogWriter) -> String {
@@ -217,6 +239,7 @@ async fn apply_startup_fault(settings: &FakeNimsforestConfig) -> Option<String> 
             let cause = observer_error("river.stripe.webhook", &"context deadline exceeded");
             Some(format!("❌ Failed to start payment tree: tree payment-tree {cause}"))
         }
+        InjectedNimsforestFault::Exit(code) => std::process::exit(code.into()),
         InjectedNimsforestFault::Stuck => std::future::pending().await,
         _ => None,
     }
@@ -237,7 +260,7 @@ async fn shut_down(mut server: Child) -> ExitCode {
     server::signal(&server, Signal::TERM);
     match server.wait().await {
         Ok(_) => {
-            print_line("✅ Shutdown complete");
+            log("✅ Shutdown complete");
             ExitCode::SUCCESS
         }
         Err(err) => fail(&err.to_string()),

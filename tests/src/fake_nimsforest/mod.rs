@@ -2,8 +2,8 @@
 //! exit codes and log lines were measured on the real NimsForest.
 //!
 //! `forest run` (or no argument) reads `node-info.json`, and reads the registry once. It listens without a password on
-//! a random client port, on `*:8222`, and on `*:6222` if the registry lists a peer. It then runs these steps in order.
-//! A failure in one of the first three exits with code 1.
+//! a random client port, on `*:8222`, and on `*:6222` if the registry lists a peer. It prints a line before and after
+//! the start of that server, and blocks while they are not read. It then runs these steps in order. A failure in one of the first three exits with code 1.
 //!
 //! - It looks up the streams RIVER, HUMUS and KV_SOIL, and creates each with one replica if the lookup fails for any
 //!   reason. Each request is sent once, with a timeout of five seconds.
@@ -54,6 +54,7 @@ use settings::FakeNimsforestConfig;
 pub const VERSION: &str = "v0.1.1.4";
 /// The line of the real program's Go build information from which morpheus and the agent read the server's version.
 const GO_BUILD_INFO: &str = "\ndep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\th1:\n";
+const SERVER_STARTED_LINE: &str = "Embedded NATS server started";
 const OPERATIONAL_LINE: &str = "NimsForest is fully operational!";
 
 /// Runs the fake NimsForest with `args`, which exclude the binary's name.

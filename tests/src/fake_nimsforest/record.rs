@@ -1,4 +1,4 @@
-//! Writes the event log: JSON lines that record when each run of NimsForest started, became operational and replied to
+//! Writes the event log: JSON lines that record when each run of NimsForest was released, became operational and replied to
 //! a chat. All nodes of a forest can append to one file. [`crate::nimsforest::NimsforestEventLog`] reads it.
 
 use std::fs::{self, File};
@@ -20,15 +20,14 @@ pub(super) struct NimsforestEventLogWriter {
 
 impl NimsforestEventLogWriter {
     /// Opens the event log for the NimsForest process `pid` on `node`.
-    pub(super) fn open(path: &Path, node: &str, pid: u32) -> std::io::Result<Self> {
+    fn open(path: &Path, node: &str, pid: u32) -> std::io::Result<Self> {
         let file = File::options().create(true).append(true).open(path)?;
         Ok(Self { file: Arc::new(file), node: node.to_owned(), pid })
     }
 
-    /// Logs the start of this process, and an overlap event for every other NimsForest that is still running on any
+    /// Logs the release of the process `own_pid`, and an overlap event for every other NimsForest that is still running on any
     /// node.
-    pub(super) fn start_run(path: &Path, node: &str) -> std::io::Result<Self> {
-        let own_pid = std::process::id();
+    pub(super) fn start_run(path: &Path, node: &str, own_pid: u32) -> std::io::Result<Self> {
         let writer = Self::open(path, node, own_pid)?;
         writer.append("started", json!({ "start": process::start_time(own_pid) }));
         // Each run writes its line before it reads, so of two runs that start together at least one sees the other.

@@ -38,7 +38,7 @@ impl EmulatedScript {
             if let Some(seconds) =
                 argument_of("os.execute", statement).and_then(|it| it.strip_prefix("sleep "))
             {
-                tokio::time::sleep(Duration::from_secs(seconds.parse().unwrap_or_default())).await;
+                tokio::time::sleep(Duration::from_secs_f64(seconds.parse().unwrap_or_default())).await;
             }
 
             match statement {

@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 
 use super::registry::ForestAndNodeIds;
 use super::settings::FakeNimsforestConfig;
-use super::{fail, print_line};
+use super::{fail, log};
 
 /// The argument with which the fake NimsForest re-executes itself to launch the nats-server.
 pub(super) const EXEC_SERVER_ARG: &str = "--inner";
@@ -47,6 +47,7 @@ pub(super) fn spawn(
         .arg(&settings.nats_server)
         .arg(&config)
         .stdin(Stdio::null())
+        .stdout(Stdio::null())
         .kill_on_drop(true)
         .spawn()
 }
@@ -73,8 +74,9 @@ fn config_text(
     );
     if !routes.is_empty() {
         let port = settings.cluster_port;
-        let routes: Vec<_> =
-            routes.iter().map(|ip| format!("nats://{}", SocketAddr::new(*ip, port))).collect();
+        // NimsForest passes repeated routes on, but a configuration file drops them unless their paths differ.
+        let url = |(index, ip): (usize, &IpAddr)| format!("nats://{}/{index}", SocketAddr::new(*ip, port));
+        let routes: Vec<_> = routes.iter().enumerate().map(url).collect();
         let name = &info.forest;
         let listen = settings.listen_address(port);
         let advertise = SocketAddr::new(own_ip, port);
@@ -116,6 +118,6 @@ pub(super) fn signal(server: &Child, signal: Signal) {
     if let Some(pid) = pid
         && let Err(err) = rustix::process::kill_process(pid, signal)
     {
-        print_line(&format!("failed to signal nats-server: {err}"));
+        log(&format!("failed to signal nats-server: {err}"));
     }
 }

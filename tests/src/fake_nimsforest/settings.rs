@@ -2,7 +2,7 @@
 //! variables.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use anyhow::anyhow;
 
 use super::fault::{self, InjectedNimsforestFault};
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FakeNimsforestConfig {
     /// `NATS_CLUSTER_NODE_INFO`: the path of the file with this node's forest id and node id.
     pub(super) node_info: PathBuf,
@@ -40,9 +40,10 @@ pub(super) struct FakeNimsforestConfig {
     pub(super) request_timeout: Duration,
     /// `FAKE_NIMSFOREST_EVENT_LOG`: the path of the event log. Defaults to `fake-nimsforest.jsonl` in `JETSTREAM_DIR`.
     pub(super) event_log: PathBuf,
-    /// The fault to inject: the first line of the file named by `FAKE_NIMSFOREST_FAULTS`, which is consumed, or else
-    /// `FAKE_NIMSFOREST_FAULT`.
+    /// `FAKE_NIMSFOREST_FAULT`: the fault to inject.
     pub(super) fault: Option<InjectedNimsforestFault>,
+    /// `FAKE_NIMSFOREST_FAULTS`: a file of which each release consumes the first line, as its fault.
+    fault_file: Option<PathBuf>,
 }
 
 impl FakeNimsforestConfig {
@@ -50,14 +51,6 @@ impl FakeNimsforestConfig {
         let var = |name: &str| var(name).filter(|value| !value.is_empty());
         let text = |name: &str, default: &str| var(name).unwrap_or(default.to_owned());
         let jetstream_dir = PathBuf::from(text("JETSTREAM_DIR", "/var/lib/nimsforest/jetstream"));
-        let fault = match var("FAKE_NIMSFOREST_FAULTS")
-            .map(|path| fault::pop_fault(Path::new(&path)))
-            .transpose()?
-            .flatten()
-        {
-            Some(fault) => Some(fault),
-            None => parse_optional("FAKE_NIMSFOREST_FAULT", var)?,
-        };
         Ok(Self {
             node_info: text("NATS_CLUSTER_NODE_INFO", "/etc/nimsforest/node-info.json").into(),
             registry: text("NATS_CLUSTER_REGISTRY", "/mnt/forest/registry.json").into(),
@@ -74,9 +67,16 @@ impl FakeNimsforestConfig {
             ),
             event_log: var("FAKE_NIMSFOREST_EVENT_LOG")
                 .map_or(jetstream_dir.join("fake-nimsforest.jsonl"), PathBuf::from),
-            fault,
+            fault: parse_optional("FAKE_NIMSFOREST_FAULT", var)?,
+            fault_file: var("FAKE_NIMSFOREST_FAULTS").map(PathBuf::from),
             jetstream_dir,
         })
+    }
+
+    /// Returns the settings of the released application, which has the next fault of the file.
+    pub(super) fn with_next_fault(&self) -> anyhow::Result<Self> {
+        let next = self.fault_file.as_deref().map(fault::pop_fault).transpose()?.flatten();
+        Ok(Self { fault: next.or(self.fault), ..self.clone() })
     }
 
     /// Returns the address at which it listens on `port`.

@@ -42,7 +42,7 @@ pub const ZONE: &str = "example.org";
 pub const HOSTNAME: &str = "hooks.example.org";
 
 /// The script of both trees, which is in the file `body.lua`.
-pub const SCRIPT: &str = "function process(input)\n  return input.body\nend\n";
+pub const SCRIPT: &str = "function process(input)\n  if input.body.slow then os.execute(\"sleep 0.1\") end\n  return input.body\nend\n";
 const REPLY_SCRIPT: &str = include_str!("../../../examples/webhook/telegram/reply.lua");
 
 /// Harmless lines of each kind that the agent looks for in NimsForest's log. Those that only inform come last.
@@ -96,6 +96,12 @@ impl Webhook {
         let body =
             json!({"customer_id": format!("{CUSTOMER_PREFIX}{number}"), "amount": 25, "currency": "eur"});
         Self::new("/shop", &body.to_string())
+    }
+
+    /// Returns the payment with this number, for which the tree needs a tenth of a second.
+    #[must_use]
+    pub fn slow_payment(number: u64) -> Self {
+        Self::new("/shop", &Self::payment(number).body.replacen('{', r#"{"slow":true,"#, 1))
     }
 
     /// Returns a Telegram update. In its `text`, `DELAY=SECONDS` slows the fake's nim down, `SEND_DELAY=SECONDS` slows

@@ -8,6 +8,7 @@ use std::time::Duration;
 use forest_basics::wait::Poller;
 use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::meta_leader::MetaLeaderClient;
 use forest_jetstream::peer_remove::PeerRemover;
 use forest_tests::child_guard::ChildGuard;
 use forest_tests::wait::WAIT_TIMEOUT;
@@ -68,9 +69,10 @@ async fn peer_remove_failing_with(err_code: u64, description: &str) -> (String, 
         }
     };
     let remover = PeerRemover::new(Duration::ZERO);
+    let leader = MetaLeaderClient::Login(api.clone());
     let attempts = async {
-        remover.remove(&api, "w-n1-1", "n2", WAIT_TIMEOUT).await.unwrap_err();
-        remover.remove(&api, "w-n1-1", "n2", WAIT_TIMEOUT).await.unwrap_err()
+        remover.remove(&leader, "w-n1-1", "n2", WAIT_TIMEOUT).await.unwrap_err();
+        remover.remove(&leader, "w-n1-1", "n2", WAIT_TIMEOUT).await.unwrap_err()
     };
     let error = tokio::select! {
         error = attempts => error,

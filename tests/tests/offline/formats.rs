@@ -289,9 +289,13 @@ fn sample_leases_name_their_holders() {
     parsed["since"] = holder.since.into();
     assert_json_includes(&parsed, &text.parse().unwrap());
 
-    // No agent reads this key any more.
-    let text = read_sample("0.1/wire/leader-lease.json").replace(r#""busy_components": ["nim chat"],"#, "");
-    let lease: LeaderLease = parse_losslessly(&text);
+    let mut sample: Value = read_sample("0.1/wire/leader-lease.json").parse().unwrap();
+    serde_json::from_value::<LeaderLease>(sample.clone()).unwrap();
+    // No agent reads these keys any more.
+    for key in ["busy_components", "is_starting", "requested_meta_leader"] {
+        sample.as_object_mut().unwrap().remove(key);
+    }
+    let lease: LeaderLease = parse_losslessly(&sample.to_string());
     assert_eq!(lease.holder, "grove-node-1");
 }
 

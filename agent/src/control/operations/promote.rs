@@ -94,7 +94,7 @@ impl ControlOperation {
     async fn prepare_holder(&mut self, holder: &str, request: Promote) -> Result<(), Fault> {
         let Promote { wait, accept_data_loss } = request;
 
-        // The switchover restarts the holder's server. The `engine` step prepares the restart of this node's.
+        // The switchover restarts the holder's server.
         match self.prepare_restart(holder, wait).await {
             Err(fault) if accept_data_loss => self.note(format!("switching over anyway: {}", fault.message)),
             result => result

@@ -8,7 +8,9 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::wait::Poller;
 use forest_core::rpc::Rebalance;
-use forest_core::streams::{BalanceOptions, BalancePlan, CopyProgress, LeaderTransfer, ReplicaMove};
+use forest_core::streams::{
+    BalanceOptions, BalancePlan, CopyProgress, LeaderTransfer, ReplicaMove, StreamInventory,
+};
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::mover::{MoveStatus, ReplicaGoal, ReplicaGoals, ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::wait_for_outage;
@@ -61,14 +63,15 @@ impl ControlOperation {
             return Ok(plan);
         }
 
-        let mut mover = self.connect_mover(&plan).await?;
+        let mut mover = self.connect_mover().await?;
         let mut remaining = plan.replica_moves.clone();
-        // No tag tells NimsForest's server from the witness, so a replica can land there and must then move on.
-        let witnesses = self.daemon.streams.eligible_witnesses();
+        let inventory = self.daemon.streams.gather().await;
         let total = remaining.len();
         while !remaining.is_empty() {
             let activity = format!("moving replicas ({} of {total} done)", total - remaining.len());
-            self.reach_goals(&mut mover, &take_replica_goals(&mut remaining, &witnesses), &activity).await?;
+            let goals =
+                take_replica_goals(&mut remaining, |change| goal_of(change, &inventory, runs_nimsforest));
+            self.reach_goals(&mut mover, &goals, &activity).await?;
         }
 
         // Moving replicas can change leaders, so the transfers are planned again.
@@ -117,15 +120,10 @@ impl ControlOperation {
         }
     }
 
-    async fn connect_mover(&self, plan: &BalancePlan) -> Result<ReplicaMover, Fault> {
+    async fn connect_mover(&self) -> Result<ReplicaMover, Fault> {
         let PlannedRestartCoordinator { context, streams, .. } = &self.daemon.restarts;
         let to_fault = |err: NatsServerRequestError| incomplete(err.to_string());
         let system = context.connect_system().await.map_err(to_fault)?;
-        if system.is_none() && !plan.replica_moves.is_empty() {
-            let fault =
-                incomplete("cannot move replicas, because this node's server has no system user".to_owned());
-            return Err(fault.with_remedy("run the command on a standby node"));
-        }
         let options = ReplicaMoverOptions { system, ..ReplicaMoverOptions::default() };
         Ok(ReplicaMover::new(context.connect().await.map_err(to_fault)?, Arc::new(streams.clone()), options))
     }
@@ -164,17 +162,31 @@ fn incomplete(message: String) -> Fault {
 }
 
 /// Takes the next few moves out of `remaining`, at most one for each stream.
-fn take_replica_goals(remaining: &mut Vec<ReplicaMove>, witnesses: &[String]) -> ReplicaGoals {
+fn take_replica_goals(
+    remaining: &mut Vec<ReplicaMove>,
+    goal_of: impl Fn(&ReplicaMove) -> ReplicaGoal,
+) -> ReplicaGoals {
     let mut goals = ReplicaGoals::new();
     remaining.retain(|change| {
         let must_wait = goals.len() == MAX_CONCURRENT_MOVES || goals.contains_key(&change.stream);
         if !must_wait {
-            let goal = ReplicaGoal { destination: Some(change.to.clone()), ..ReplicaGoal::default() };
-            goals.insert(change.stream.clone(), goal.avoiding([&change.from]).avoiding(witnesses));
+            goals.insert(change.stream.clone(), goal_of(change));
         }
         must_wait
     });
     goals
+}
+
+/// NimsForest's servers have no tags by which a request could name one. A single replica therefore follows its leader, and
+/// one of several moves only if its destination is the only free node.
+fn goal_of(change: &ReplicaMove, inventory: &StreamInventory, runs_nimsforest: bool) -> ReplicaGoal {
+    let is_single =
+        inventory.stream(&change.stream).is_some_and(|stream| stream.replication.replicas.len() == 1);
+    if runs_nimsforest && is_single {
+        return ReplicaGoal::default().led_by(&change.to);
+    }
+    let destination = if runs_nimsforest { None } else { Some(change.to.clone()) };
+    ReplicaGoal { destination, ..ReplicaGoal::default() }.avoiding([&change.from])
 }
 
 fn leader_goals(transfers: &[LeaderTransfer]) -> ReplicaGoals {

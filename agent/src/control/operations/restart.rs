@@ -2,7 +2,6 @@
 //! configuration, and waits until the new process is healthy and has passed the gate. The `engine` step drains the
 //! clients first. This is how a new engine binary is put into service. This module also prepares the node for a reboot.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_basics::fault::Fault;
@@ -165,8 +164,8 @@ impl ControlOperation {
         .await
     }
 
-    /// Waits until no restart is pending and the engine is healthy. With `must_be_active`, the healthy standby server
-    /// that runs while NimsForest's next start is prepared does not count. Nor does the time until the engine has loaded
+    /// Waits until no restart is pending and the engine is healthy. With `must_be_active`, a healthy standby does not
+    /// count. Nor does the time until the engine has loaded
     /// its store, so `deadline` is postponed while it does.
     pub(super) async fn wait_for_healthy_engine(
         &mut self,
@@ -177,7 +176,6 @@ impl ControlOperation {
         let timeout = deadline.saturating_duration_since(start);
         let stabilization_delay = EngineProperties::of(&self.daemon.settings).stabilization_delay;
         let initial_restarts = self.report().engine.restarts;
-        let mut pids = BTreeSet::new();
         // Pid of the healthy process, and the time since which it has been healthy.
         let mut healthy_since: Option<(Option<u32>, Instant)> = None;
         let mut cause = first_failing_check(&self.report())
@@ -208,9 +206,7 @@ impl ControlOperation {
                 cause = Some((rank, message));
             }
 
-            // The supervisor does not count the switches between NimsForest and the standby server that precedes each start.
-            pids.extend(pid);
-            let starts = report.engine.restarts.saturating_sub(initial_restarts).max(pids.len() as u64 / 2);
+            let starts = report.engine.restarts.saturating_sub(initial_restarts);
             let keeps_failing =
                 starts >= MAX_ENGINE_STARTS && !report.checks[HealthCheckName::EngineProcess].is_settled();
 

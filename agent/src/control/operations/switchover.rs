@@ -1,5 +1,5 @@
 //! Switchover: moves NimsForest to another node before this node's engine is restarted. It uses the same mechanism as
-//! [`super::promote`], started from the active node. A new standby nats-server then replaces NimsForest here, which
+//! [`super::promote`], started from the active node. A held process then replaces NimsForest here, which
 //! serves as the restart.
 
 use std::time::Duration;

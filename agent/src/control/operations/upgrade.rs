@@ -110,7 +110,8 @@ impl ControlOperation {
         Ok(self.wait_for_engine_adoption().await)
     }
 
-    /// Gives NimsForest a planned restart if this agent would start it with another command or environment.
+    /// Gives NimsForest a planned restart if this agent would start it with another command or environment. That
+    /// also replaces the nats-server that a standby of release 0.2 runs.
     async fn restart_outdated_nimsforest(&mut self, options: RestartOptions) -> Result<(), Fault> {
         if !EngineProperties::of(&self.daemon.settings).has_standby_server {
             return Ok(());
@@ -124,7 +125,7 @@ impl ControlOperation {
             // A switchover needs the node's role.
             let has_role =
                 observed.nimsforest.failover_status.desired_role() != DesiredNimsforestRole::Unknown;
-            observed.engine.is_outdated_application().filter(|is_outdated| has_role || !is_outdated)
+            observed.engine.is_outdated().filter(|is_outdated| has_role || !is_outdated)
         };
         while is_outdated().is_none() && self.wait_for_next_status(deadline).await {}
         if is_outdated() != Some(true) {
@@ -143,7 +144,7 @@ impl ControlOperation {
         }
 
         self.note(
-            "restarting NimsForest, which runs with another command or environment than it would get now",
+            "restarting the engine, which runs with another command or environment than it would get now",
         );
         self.restart(options).await.map(drop)
     }
@@ -155,7 +156,7 @@ impl ControlOperation {
         options: RestartOptions,
     ) -> Result<HealthReport, Fault> {
         let report = self.wait_for_engine_adoption().await;
-        // A standby node and a node whose engine is down report the installed binary, which their next start uses.
+        // A node whose engine is down reports the installed binary, which its next start uses.
         if report.binaries.engine == Some(sha256.to_string()) {
             self.finish_restart(options.wait, report.role == NimsforestRole::Active).await?;
             // A process that was not known yet may have been started from the previous binary.
@@ -171,18 +172,14 @@ impl ControlOperation {
     /// is restarted only if this node has the witness, which must not restart on its own.
     async fn switch_standby_binary(&mut self, sha256: Sha256, options: RestartOptions) -> Result<(), Fault> {
         let is_active = self.wait_for_engine_adoption().await.role == NimsforestRole::Active;
-        let observed = self.daemon.observed.borrow().clone();
-        let standby_server =
-            observed.engine.pid().filter(|_| observed.engine.runs_generated_config(&self.daemon.settings));
-        let pids = [standby_server, observed.witness.pid];
+        let witness = self.daemon.observed.borrow().witness.pid;
         let comparison = self.run_blocking(move |settings| {
-            let binary = settings.auxiliary_binary().path;
-            Ok(pids.into_iter().flatten().any(|pid| runs_different_binary(pid, &binary)))
+            Ok(witness.is_some_and(|pid| runs_different_binary(pid, &settings.auxiliary_binary().path)))
         });
 
         if comparison.await? {
             self.restart(options).await?;
-        } else {
+        } else if witness.is_some() {
             self.finish_restart(options.wait, is_active).await?;
         }
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use forest_core::streams::StreamInventory;
 use forest_jetstream::error::NatsResult;
-use forest_jetstream::monitor::check_all_caught_up;
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::ClusterObserver;
 use futures::future::BoxFuture;
@@ -33,16 +32,5 @@ impl StreamInventoryGatherer {
 impl ClusterObserver for StreamInventoryGatherer {
     fn inventory(&self) -> BoxFuture<'_, NatsResult<Arc<StreamInventory>>> {
         Box::pin(async { Ok(self.gather_with_witness().await) })
-    }
-
-    fn check_ready_for_replicas(&self) -> BoxFuture<'_, NatsResult<()>> {
-        let observed = self.context.observed.borrow();
-        // Only the failover of NimsForest drops the replica of a node that is down and will return.
-        let servers = if EngineProperties::of(&self.context.settings).has_standby_server {
-            observed.cluster.monitor_addresses(&self.context.settings, &observed.share)
-        } else {
-            Vec::new()
-        };
-        Box::pin(check_all_caught_up(servers))
     }
 }

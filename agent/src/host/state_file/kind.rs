@@ -53,8 +53,6 @@ state_files! {
     /// Server version that last used the store, kept to prevent downgrades. If it is lost, the server's log and the
     /// store are used.
     EngineVersion = (State, "engine-version.json"),
-    /// Version of the server embedded in NimsForest. If it is lost, the next run of NimsForest supplies it.
-    NimsforestVersion = (State, "nimsforest-version.json"),
     /// The node's certificate. If it is lost, a new one is issued.
     Certificate = (Secret, "certificate.json"),
     /// The automatic certificate, its key and the history of its orders. If it is lost, a new one is ordered.
@@ -141,8 +139,6 @@ state_files! {
     WitnessConfig = (Runtime, "witness.conf"),
     /// Configuration of the ingress server.
     IngressConfig = (Runtime, "ingress.conf"),
-    /// Configuration of the admin server.
-    AdminServerConfig = (Runtime, "admin-server.conf"),
     /// The part of the configuration that controls whether clients are admitted.
     ClientGate = (Runtime, "client-gate.conf"),
     /// The part of the configuration with the options of the store.

@@ -16,7 +16,6 @@ use crate::reconciler::probe::binaries::StartedEngineBinary;
 use crate::servers::engine::certificate::NodeCertificate;
 use crate::servers::engine::downgrade_guard::StoreWriterVersions;
 use crate::servers::engine::launch_digest::RunningEngineConfigHash;
-use crate::servers::engine::nimsforest::standby::ReportedEmbeddedNatsVersion;
 use crate::servers::engine::restart_request::EngineRestartRequest;
 use crate::servers::engine::store::options::MemoryStreamDemand;
 use crate::servers::engine::tls_files::TlsFilesDigest;
@@ -64,7 +63,6 @@ fn sample_state_files_lose_nothing() {
     assert_reads_sample::<GateRecord>("gate.json");
     assert_reads_sample::<NodeLeaveRequest>("leave.json");
     assert_reads_sample::<MemoryStreamDemand>("memory-streams.json");
-    assert_reads_sample::<ReportedEmbeddedNatsVersion>("nimsforest-version.json");
     assert_reads_sample::<NodeRemovedMarkerFile>("removed");
     assert_reads_sample::<EngineRestartRequest>("restart.json");
     assert_reads_sample::<ShareVolumeRecord>("share-volume.json");

@@ -33,6 +33,7 @@ use crate::config::AgentSettings;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest};
+use crate::membership::meta_leader;
 use crate::membership::plan::MIN_NODES_WITHOUT_WITNESS;
 use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
 use crate::servers::engine::EngineProperties;
@@ -248,7 +249,7 @@ impl StreamEvacuator {
         if engine.has_standby_server
             && !remaining.is_empty()
             && (observed.nimsforest.is_active_node(settings, &observed.share)
-                || !observed.engine.runs_generated_config(settings))
+                || observed.nimsforest.runs.pid().is_some())
         {
             return Err(leave_fault("waiting for NimsForest to move to another node"));
         }
@@ -293,18 +294,17 @@ impl StreamEvacuator {
     /// # Errors
     /// Fails if a request times out or is refused.
     pub async fn step_down_if_meta_leader(
-        &mut self,
         settings: &AgentSettings,
         observed: &ObservedClusterMember,
     ) -> Result<(), Fault> {
         let to_fault = |err: NatsServerRequestError| leave_fault(err.to_string());
-        let nats = self.system_client(settings, observed).await?;
-        let group = system::fetch_meta_group(&nats, OPERATION_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+        let leader = meta_leader::connect(settings, observed).await.map_err(to_fault)?;
+        let group = leader.fetch_group(OPERATION_REQUEST_TIMEOUT).await.map_err(to_fault)?;
         let group = group.ok_or_else(|| leave_fault("the meta group currently has no leader"))?;
         if group.leader != settings.node.as_str() {
             return Ok(());
         }
-        system::step_down_meta_leader(&nats, OPERATION_REQUEST_TIMEOUT).await.map_err(to_fault)
+        leader.step_down(OPERATION_REQUEST_TIMEOUT).await.map_err(to_fault)
     }
 
     /// Returns the names of all streams, or `None` if the server cannot be queried.
@@ -366,7 +366,7 @@ impl EvacuationAttempt {
         Ok(StreamEvacuationProgress::Pending(awaited))
     }
 
-    /// Returns whether NimsForest has yet to restart a remaining server, in a forest that has state in memory. That
+    /// Returns whether NimsForest has yet to restart on a remaining node, in a forest that has state in memory. That
     /// server's agent moves such state away first, possibly to this node, so the evacuation must come afterwards.
     async fn awaits_nimsforest(
         &mut self,

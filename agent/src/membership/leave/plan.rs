@@ -31,7 +31,8 @@ pub struct NodeLeaveInputs<'a> {
     pub is_serving: bool,
     /// Whether the leaving node still has a registry entry or has no tombstone yet.
     pub needs_tombstone: bool,
-    pub system_access: SystemAccountAccess,
+    /// Whether the nodes have a nats-server for a witness, as far as this one shows.
+    pub can_run_witness: bool,
 }
 
 /// Whether a leave may lose data or the quorum.
@@ -39,17 +40,6 @@ pub struct NodeLeaveInputs<'a> {
 pub enum NodeLeaveMode {
     Safe,
     Forced,
-}
-
-/// Which nodes can send system account requests, and can therefore perform a peer-remove.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SystemAccountAccess {
-    /// Every node can, so they agree on one.
-    EveryNode,
-    /// Only some can (NimsForest), and this is one of them.
-    ThisNode,
-    /// Only some can, and this is not one of them.
-    OtherNodes,
 }
 
 /// The next action in removing a node from the forest.
@@ -109,6 +99,8 @@ pub enum NodeLeaveWaitReason {
 pub enum NodeLeaveRefusal {
     /// The node cannot leave because it is the last node of the forest.
     LastNode,
+    /// The remaining nodes need a witness, and have no nats-server for it.
+    NoWitness,
     /// Too few reachable voters would remain for a quorum.
     NoQuorum {
         /// Number of reachable meta group voters that would remain after the leave.
@@ -160,6 +152,9 @@ fn other_nodes(inputs: &NodeLeaveInputs<'_>) -> BTreeSet<String> {
 pub fn check_refusal(inputs: &NodeLeaveInputs<'_>, remaining: &BTreeSet<String>) -> Option<NodeLeaveRefusal> {
     if remaining.is_empty() {
         return Some(NodeLeaveRefusal::LastNode);
+    }
+    if remaining.len() < MIN_NODES_WITHOUT_WITNESS && !inputs.can_run_witness {
+        return Some(NodeLeaveRefusal::NoWitness);
     }
     let (current_nodes, unreachable): (Vec<&String>, Vec<&String>) =
         remaining.iter().partition(|node| inputs.group.is_some_and(|group| group.has_current_member(node)));
@@ -215,7 +210,7 @@ fn plan_moving_stage(
         return NodeLeaveAction::Evacuate;
     }
     let Some(group) = inputs.group else { return NodeLeaveAction::Wait(NodeLeaveWaitReason::MetaLeader) };
-    if !has_enough_voters(inputs.record, group, remaining) {
+    if !has_enough_voters(inputs, group, remaining) {
         return NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness);
     }
     let hosted = inputs.record.witness.as_ref().filter(|assignment| assignment.node == leaving.node);
@@ -226,10 +221,12 @@ fn plan_moving_stage(
 }
 
 /// Returns whether the remaining nodes have enough meta group voters after a leave. Fewer than three nodes need a
-/// current witness on one of them.
-fn has_enough_voters(record: &SharedClusterRecord, group: &MetaGroup, remaining: &BTreeSet<String>) -> bool {
-    let remaining_witness = record.witness.as_ref().filter(|assignment| remaining.contains(&assignment.node));
+/// current witness on one of them. A revoked or dead node must be removable even if they cannot run one.
+fn has_enough_voters(inputs: &NodeLeaveInputs<'_>, group: &MetaGroup, remaining: &BTreeSet<String>) -> bool {
+    let remaining_witness =
+        inputs.record.witness.as_ref().filter(|assignment| remaining.contains(&assignment.node));
     remaining.len() >= MIN_NODES_WITHOUT_WITNESS
+        || !inputs.can_run_witness
         || remaining_witness.is_some_and(|assignment| group.has_current_member(&assignment.name))
 }
 
@@ -244,15 +241,10 @@ fn plan_peer_removal(inputs: &NodeLeaveInputs<'_>, leaving: &LeavingNode) -> Nod
         return NodeLeaveAction::Nothing;
     };
 
-    let is_responsible = match inputs.system_access {
-        SystemAccountAccess::EveryNode => is_removal_coordinator(local_node, record, group, &remaining),
-        SystemAccountAccess::ThisNode => true,
-        SystemAccountAccess::OtherNodes => false,
-    };
-    if !is_responsible {
+    if !is_removal_coordinator(local_node, record, group, &remaining) {
         return NodeLeaveAction::Nothing;
     }
-    if !has_enough_voters(record, group, &remaining) {
+    if !has_enough_voters(inputs, group, &remaining) {
         return NodeLeaveAction::Wait(NodeLeaveWaitReason::ReplacementWitness);
     }
 

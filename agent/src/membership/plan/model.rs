@@ -244,6 +244,7 @@ impl ForestPropertyTestModel {
             peer_reports_leader: has_leader && has_running_peer,
             stale_slot_holders: &stale,
             bootstrap_peer_overdue: self.bootstrap_peer_overdue,
+            can_run_witness: true,
             local_reports_leader: has_leader && joined,
             group: group.as_ref().filter(|_| joined),
         })

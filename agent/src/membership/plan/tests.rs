@@ -55,6 +55,7 @@ impl MembershipPlannerTestInputs {
             peer_reports_leader: self.peer_reports_leader,
             stale_slot_holders: &stale,
             bootstrap_peer_overdue: false,
+            can_run_witness: true,
             local_reports_leader: self.local_reports_leader,
             group: self.group.as_ref(),
         })

@@ -4,22 +4,20 @@ use std::time::Duration;
 
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
-use forest_jetstream::leadership::GroupName;
 use forest_jetstream::mover::{MoveStatus, ReplicaCountGoal, ReplicaGoals, ReplicaMoverOptions};
 use tokio::time::timeout;
 
 use super::members::ForestMembers;
 use super::{ACTION_TIMEOUT, NimsforestFailoverController};
+use crate::membership::meta_leader;
 use crate::nimsforest::fence::{KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid};
 use crate::nimsforest::lease::LeaderLeaseTracker;
 use crate::nimsforest::lease::keeper::LeaseReleaseCause;
 use crate::nimsforest::lease::stream::LeaderLeaseStreamClient;
-use crate::nimsforest::plan::{
-    MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction, NimsforestStopReason, RaftGroupId,
-};
+use crate::nimsforest::plan::{MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction, NimsforestStopReason};
 use crate::nimsforest::planned_stop::{self, NextStart};
 use crate::nimsforest::queue::exits::exit_report;
-use crate::nimsforest::streams::{self, DECOMPOSER, HUMUS};
+use crate::nimsforest::streams;
 use crate::node::ObservedNodeState;
 
 /// Timeout of a round of the mover, which first reads all servers.
@@ -139,14 +137,9 @@ impl NimsforestFailoverController {
                 streams::create_streams(nats, *replicas).await
             }
             NimsforestFailoverAction::DeleteOldConsumers => streams::delete_observers(nats).await.map(drop),
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, target) => {
-                self.leaders.transfer(nats, GroupName::consumer(HUMUS, DECOMPOSER), target).await.map(drop)
-            }
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(stream), target) => {
-                self.leaders.transfer(nats, GroupName::stream(stream), target).await.map(drop)
-            }
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, target) => {
-                self.meta_group.transfer_leader(observed, target).await
+            NimsforestFailoverAction::TransferMetaLeader(target) => {
+                let leader = meta_leader::connect(&self.context.settings, &observed.cluster_member()).await?;
+                leader.transfer_to(target, ACTION_TIMEOUT).await
             }
             _ => Ok(()),
         }

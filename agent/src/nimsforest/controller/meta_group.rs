@@ -1,54 +1,34 @@
-//! Reads the meta group when the observed one may be too old for a decision, and moves its leader.
+//! Reads the meta group when the observed one may be too old for a decision.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
-use forest_jetstream::client::CachedNatsClient;
-use forest_jetstream::error::NatsResult;
 use forest_jetstream::monitor::MonitoringClient;
-use forest_jetstream::system::{self, MetaGroup};
+use forest_jetstream::system::MetaGroup;
+use futures::StreamExt as _;
+use futures::future::ready;
+use futures::stream::FuturesUnordered;
 
 use super::CONNECT_TIMEOUT;
 use crate::config::AgentSettings;
-use crate::node::ObservedNodeState;
+use crate::node::ObservedShare;
 
-pub(super) struct MetaGroupClient {
-    settings: Arc<AgentSettings>,
-    system_client: CachedNatsClient,
-    monitor: Option<MonitoringClient>,
-}
+/// Returns the meta group from the first node that leads it. All but the `down_nodes` are asked, because a local server that
+/// has just started knows no leader yet. Returns `None` if the witness leads.
+pub(super) async fn fetch(
+    settings: &AgentSettings,
+    share: &ObservedShare,
+    down_nodes: &BTreeSet<String>,
+) -> Option<MetaGroup> {
+    let monitor = &MonitoringClient::new(CONNECT_TIMEOUT).ok()?;
+    let ask = |(node, address): (String, SocketAddr)| async move {
+        MetaGroup::from_jsz(&monitor.jsz(address).await.ok()?).filter(|group| group.leader == node)
+    };
 
-impl MetaGroupClient {
-    pub(super) fn new(settings: Arc<AgentSettings>) -> Self {
-        let monitor = MonitoringClient::new(CONNECT_TIMEOUT).ok();
-        Self { settings, system_client: CachedNatsClient::default(), monitor }
-    }
+    let mut servers = vec![(settings.node.to_string(), settings.listen.monitor)];
+    servers.extend(share.peers().peers.iter().map(|peer| (peer.id.to_string(), peer.monitor_addr())));
+    servers.retain(|(node, _)| !down_nodes.contains(node));
 
-    /// Fetches the meta group from its leader, through the standby server.
-    pub(super) async fn fetch_group(&mut self, observed: &ObservedNodeState) -> Option<MetaGroup> {
-        let user = observed.share.node_key()?;
-        let address = self.settings.listen.client;
-        let sys = self.system_client.get_or_connect(address, Some(user), CONNECT_TIMEOUT).await.ok()?;
-        let group = system::fetch_meta_group(&sys, CONNECT_TIMEOUT).await.ok()??;
-        Some(group.resolve_names(&observed.share.known_server_names()))
-    }
-
-    /// Returns `group` with the leader that the local server reports now.
-    pub(super) async fn fetch_leader(&self, group: &MetaGroup) -> Option<MetaGroup> {
-        let meta = self.monitor.as_ref()?.jsz(self.settings.listen.monitor).await.ok()?.meta_cluster?;
-        if meta.leader.is_empty() {
-            return None;
-        }
-        Some(MetaGroup { leader: meta.leader, ..group.clone() })
-    }
-
-    pub(super) async fn transfer_leader(
-        &mut self,
-        observed: &ObservedNodeState,
-        target: &str,
-    ) -> NatsResult<()> {
-        let Some(key) = observed.share.node_key() else { return Ok(()) };
-        let address = self.settings.listen.client;
-        let sys = self.system_client.get_or_connect(address, Some(key), CONNECT_TIMEOUT).await?;
-        sys.transfer_meta_leadership(target).await
-    }
+    let responses: FuturesUnordered<_> = servers.into_iter().map(ask).collect();
+    Some(responses.filter_map(ready).next().await?.resolve_names(&share.known_server_names()))
 }

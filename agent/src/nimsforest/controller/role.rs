@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use tokio::sync::watch;
 
-use crate::config::AgentSettings;
 use crate::nimsforest::fence::nimsforest_pid;
 use crate::nimsforest::lease::{LeaderLeaseState, LeaderLeaseTracker};
 use crate::nimsforest::plan::{
@@ -33,7 +32,7 @@ pub(super) fn role_for_action(
         }
         (NimsforestFailoverAction::Start, _) => DesiredNimsforestRole::Active(pid),
         (_, RunningEngineKind::Nimsforest) if holds_lease => DesiredNimsforestRole::Active(pid),
-        // Keep the role while one process replaces the other.
+        // Keep the role until the next process responds.
         (_, RunningEngineKind::Nothing) if holds_lease => previous_role,
         (
             NimsforestFailoverAction::AcquireLease
@@ -46,14 +45,12 @@ pub(super) fn role_for_action(
     }
 }
 
-pub(super) fn running_process(settings: &AgentSettings, observed: &ObservedNodeState) -> RunningEngineKind {
+pub(super) fn running_process(observed: &ObservedNodeState) -> RunningEngineKind {
+    let engine = &observed.engine;
+    let is_responding = engine.pid().is_some() && observed.cluster.view.responding_pid == engine.pid();
     match nimsforest_pid(observed) {
         Some(_) => RunningEngineKind::Nimsforest,
-        None if observed.engine.runs_generated_config(settings)
-            && observed.cluster.view.responding_pid == observed.engine.pid() =>
-        {
-            RunningEngineKind::Standby
-        }
+        None if is_responding && engine.unidentified_pid().is_none() => RunningEngineKind::Standby,
         None => RunningEngineKind::Nothing,
     }
 }
@@ -72,6 +69,19 @@ impl StatusPublisher {
                 published.lease_holder.replace(holder.clone()).as_ref() != Some(holder)
             });
         }
+    }
+
+    /// Publishes what the engine step needs for a release, without waking it.
+    pub(super) fn publish_release_conditions(
+        &self,
+        tracker: &LeaderLeaseTracker,
+        down_nodes: BTreeSet<String>,
+    ) {
+        self.0.send_if_modified(|published| {
+            published.lease_deadline = tracker.fence_deadline();
+            published.down_nodes = down_nodes;
+            false
+        });
     }
 
     pub(super) fn publish_role(&self, role: DesiredNimsforestRole) {

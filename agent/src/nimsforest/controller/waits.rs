@@ -9,8 +9,6 @@ use crate::nimsforest::plan::{FailoverWaitReason, NimsforestFailoverAction};
 
 /// Time for which a scale-up may delay a start. It continues while NimsForest runs.
 const SCALE_UP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for which a replica that lacks the newest messages may delay a start. It may never get them otherwise.
-const COPY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for meta leadership to move off a server that is about to stop.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for the witness of a leaving node to be replaced, which normally takes three seconds.
@@ -43,8 +41,6 @@ impl LimitedWait {
 pub(super) struct Waits {
     /// The present start's wait for replicas to move.
     pub(super) scale_up: LimitedWait,
-    /// Its wait for a replica to get the newest messages.
-    pub(super) copy: LimitedWait,
     /// Its wait for the witness of a leaving node.
     witness: LimitedWait,
     /// A planned stop's wait for meta leadership to move away.
@@ -55,7 +51,6 @@ impl Waits {
     pub(super) fn new() -> Self {
         Self {
             scale_up: LimitedWait::new(SCALE_UP_TIMEOUT),
-            copy: LimitedWait::new(COPY_TIMEOUT),
             witness: LimitedWait::new(WITNESS_MOVE_TIMEOUT),
             leader_transfer: LimitedWait::new(LEADER_TRANSFER_TIMEOUT),
         }
@@ -63,13 +58,8 @@ impl Waits {
 
     /// Starts or ends the waits for the next `action`, which is inconclusive unless the streams `were_read`.
     pub(super) fn record(&mut self, action: &NimsforestFailoverAction, were_read: bool) {
-        if let NimsforestFailoverAction::Wait(FailoverWaitReason::ReplicaCopy(_)) = action {
-            self.copy.begin();
-        }
         match action {
-            NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer) => {
-                self.leader_transfer.begin();
-            }
+            NimsforestFailoverAction::TransferMetaLeader(_) => self.leader_transfer.begin(),
             NimsforestFailoverAction::Stop(_) => {}
             _ if were_read => self.leader_transfer.end(),
             _ => {}

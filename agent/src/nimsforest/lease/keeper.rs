@@ -5,6 +5,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forest_basics::platform::proc::boot_id;
@@ -26,14 +27,6 @@ use crate::node::ObservedNodeState;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The fields of the [`LeaderLease`] that the holder may change with a renewal.
-#[derive(Debug, Clone)]
-struct LeaseRenewalFields {
-    failover_disabled: bool,
-    requested_meta_leader: String,
-    is_starting: bool,
-}
-
 /// The reason why a node releases the lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseReleaseCause {
@@ -47,7 +40,8 @@ pub enum LeaseReleaseCause {
 #[derive(Debug)]
 pub struct LeaderLeaseKeeper {
     tracker: watch::Sender<LeaderLeaseTracker>,
-    renewal_fields: watch::Sender<LeaseRenewalFields>,
+    /// The value of [`LeaderLease::failover_disabled`] for the following renewals.
+    failover_disabled: AtomicBool,
     /// Held from preparing a request until its result is recorded. Otherwise the late acknowledgement of a renewal could
     /// restore a lease that has been released since.
     request_lock: Mutex<()>,
@@ -60,14 +54,9 @@ impl LeaderLeaseKeeper {
         let held_lease_file = StateFileKind::HeldLease.path(settings);
         let persisted = std::fs::read(&held_lease_file).unwrap_or_default();
         let held = parse_held_lease(&persisted, boot_id());
-        let renewal_fields = LeaseRenewalFields {
-            failover_disabled: held.as_ref().is_some_and(|held| held.failover_disabled),
-            requested_meta_leader: String::new(),
-            is_starting: false,
-        };
         Self {
+            failover_disabled: AtomicBool::new(held.as_ref().is_some_and(|held| held.failover_disabled)),
             tracker: watch::Sender::new(LeaderLeaseTracker::new(settings.node.as_str(), held)),
-            renewal_fields: watch::Sender::new(renewal_fields),
             request_lock: Mutex::new(()),
             held_lease_file,
         }
@@ -85,37 +74,20 @@ impl LeaderLeaseKeeper {
 
     /// Sets [`LeaderLease::failover_disabled`] for the following renewals.
     pub fn set_failover_disabled(&self, failover_disabled: bool) {
-        self.renewal_fields.send_if_modified(|fields| {
-            std::mem::replace(&mut fields.failover_disabled, failover_disabled) != failover_disabled
-        });
-    }
-
-    /// Sets [`LeaderLease::requested_meta_leader`]. A change makes a renewal due immediately.
-    pub fn set_requested_meta_leader(&self, node: &str) {
-        self.renewal_fields.send_if_modified(|fields| {
-            std::mem::replace(&mut fields.requested_meta_leader, node.to_owned()) != node
-        });
-    }
-
-    /// Sets [`LeaderLease::is_starting`]. A change makes a renewal due immediately.
-    pub fn set_starting(&self, is_starting: bool) {
-        self.renewal_fields.send_if_modified(|fields| {
-            std::mem::replace(&mut fields.is_starting, is_starting) != is_starting
-        });
+        self.failover_disabled.store(failover_disabled, Ordering::Relaxed);
     }
 
     /// Renews the lease whenever a renewal is due. Runs indefinitely.
     pub async fn run_renewal(&self, settings: &AgentSettings, observed: watch::Receiver<ObservedNodeState>) {
         let mut cached_client = CachedNatsClient::default();
         let poller = Poller::without_timeout(POLL_INTERVAL);
-        let mut requests = self.renewal_fields.subscribe();
         loop {
             let address = {
                 let observed = observed.borrow();
                 observed.nimsforest.client_address(settings, &observed.engine)
             };
             if let Some(address) = address
-                && self.is_renewal_due()
+                && self.tracker().is_renewal_due(SystemClock.boottime())
                 && let Ok(nats) = cached_client.get_or_connect(address, None, CONNECT_TIMEOUT).await
             {
                 let lease_stream = LeaderLeaseStreamClient::new(nats);
@@ -125,34 +97,18 @@ impl LeaderLeaseKeeper {
                     self.read(&lease_stream).await;
                 }
             }
-
-            tokio::select! {
-                _ = poller.pause() => {}
-                _ = requests.changed() => {}
-            }
+            poller.pause().await;
         }
-    }
-
-    fn is_renewal_due(&self) -> bool {
-        let (tracker, now) = (self.tracker.borrow(), SystemClock.boottime());
-        let has_new_request = tracker.last_lease().is_some_and(|stored| {
-            let fields = self.renewal_fields.borrow();
-            stored.lease.requested_meta_leader != fields.requested_meta_leader
-                || stored.lease.is_starting != fields.is_starting
-        });
-        tracker.is_renewal_due(now)
-            || (has_new_request && tracker.held().is_some_and(|held| held.is_valid_at(now)))
     }
 
     /// Writes a renewal. Returns whether it was acknowledged.
     async fn renew(&self, lease_stream: &LeaderLeaseStreamClient, unfinished_events: u64) -> bool {
         let _guard = self.request_lock.lock().await;
-        let LeaseRenewalFields { failover_disabled, requested_meta_leader, is_starting } =
-            self.renewal_fields.borrow().clone();
+        let failover_disabled = self.failover_disabled.load(Ordering::Relaxed);
         let renewal =
             self.update(|tracker| tracker.prepare_renewal(failover_disabled, SystemClock.boottime()));
         let Some(LeaseWrite { lease, expected_sequence }) = renewal else { return false };
-        let lease = LeaderLease { is_starting, requested_meta_leader, unfinished_events, ..lease };
+        let lease = LeaderLease { unfinished_events, ..lease };
         self.write(lease_stream, &lease, expected_sequence).await.unwrap_or(false)
     }
 

@@ -13,7 +13,7 @@ use crate::nimsforest::down_nodes::{OVERDUE_LEASE_AGE, PRESUMED_DOWN_PERIOD};
 use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, LeaseWrite, StoredLeaderLease};
 use forest_core::streams::HELD;
 
-use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, SOIL};
+use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, RIVER, SOIL};
 
 /// Simulated time per step.
 const STEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,7 +35,7 @@ struct SimulatedNodeState {
     /// Simulation step until which only the agent is stalled.
     stalled_until: u32,
     process: RunningEngineKind,
-    /// The process (NimsForest or standby server) that starts next, and the simulation step at which it does.
+    /// The state of the process that follows, and the simulation step at which it does.
     next_process: Option<(RunningEngineKind, u32)>,
     tracker: LeaderLeaseTracker,
     /// The nodes that this node presumes down, each with the time at which that ends.
@@ -98,6 +98,10 @@ fn node(name: &str, clock_drift: i32) -> SimulatedNodeState {
         clock_drift,
         disconnected_term: 0,
     }
+}
+
+fn replica_nodes(stream: &StreamStatus) -> impl Iterator<Item = &String> {
+    stream.leader.iter().chain(stream.followers.iter().map(|(node, _)| node))
 }
 
 impl ForestPropertyTestModel {
@@ -251,7 +255,7 @@ impl ForestPropertyTestModel {
         }
         let exits = action == NimsforestFailoverAction::FinishShutdown
             || node.shutdown_deadline.is_some_and(|deadline| deadline <= self.now);
-        self.apply_action(name, &mut node, action);
+        self.apply_action(&mut node, action);
         if exits {
             (node.up, node.process, node.next_process) = (false, RunningEngineKind::Nothing, None);
             // The lease stays persisted if the agent is started again without a reboot.
@@ -335,8 +339,8 @@ impl ForestPropertyTestModel {
             group: in_quorum.then_some(&group),
             down_nodes: &node.presumed_down.keys().cloned().collect(),
             contents: in_quorum.then_some(&contents),
-            replicas: None,
-            awaits_copies: true,
+            has_started: true,
+            pending_meta_leader: None,
             failed_starts: node.failed_starts,
             awaits_leader_transfer: true,
             awaits_scale_up: true,
@@ -346,7 +350,7 @@ impl ForestPropertyTestModel {
         })
     }
 
-    fn apply_action(&mut self, name: &str, node: &mut SimulatedNodeState, action: NimsforestFailoverAction) {
+    fn apply_action(&mut self, node: &mut SimulatedNodeState, action: NimsforestFailoverAction) {
         // A frozen node does not count as a reader, because its agent stops NimsForest first when it resumes.
         let is_reader = |node: &SimulatedNodeState| {
             node.process == RunningEngineKind::Nimsforest && node.connected && node.frozen_until < self.now
@@ -360,38 +364,16 @@ impl ForestPropertyTestModel {
             NimsforestFailoverAction::Start => {
                 assert!(self.observers == 0 && self.bound.is_none());
                 assert!(node.shutdown_deadline.is_none(), "started during a shutdown");
-                // Neither a leaving node nor one that is presumed down is a candidate for leadership.
-                let mut candidates = &self.quorum_nodes() & &self.remaining_nodes();
-                candidates.retain(|other| other != name && !node.presumed_down.contains_key(other));
-                assert!(
-                    self.leader != name || candidates.is_empty(),
-                    "started on the meta leader although another node could lead"
-                );
-                for stream in self.streams.iter().filter(|stream| stream.leader.as_deref() == Some(name)) {
-                    assert!(
-                        !candidates.iter().any(|candidate| stream.has_replica_on(candidate)),
-                        "started on the leader of {} although another node could lead",
-                        stream.name
-                    );
-                }
-                (node.process, node.next_process) =
-                    (RunningEngineKind::Nothing, Some((RunningEngineKind::Nimsforest, self.now + 2)));
+                node.next_process = Some((RunningEngineKind::Nimsforest, self.now + 1));
             }
             NimsforestFailoverAction::DeleteOldConsumers => self.observers = 0,
             NimsforestFailoverAction::Wait(FailoverWaitReason::DecomposerBound) => self.close_routes(node),
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, to) => self.leader = to,
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(stream), to) => {
-                self.update_stream(&stream, |stream| {
-                    stream.followers.retain(|(name, _)| *name != to);
-                    stream.followers.extend(stream.leader.replace(to).map(|name| (name, true)));
-                });
-            }
+            NimsforestFailoverAction::TransferMetaLeader(to) => self.leader = to,
             NimsforestFailoverAction::MoveReplicas(goals) => {
                 goals.iter().for_each(|(stream, goal)| self.move_replicas(stream, goal, river_is_read));
             }
             NimsforestFailoverAction::CreateStreams(_) => panic!("the streams already exist"),
-            NimsforestFailoverAction::TransferLeader(RaftGroupId::Decomposer, _)
-            | NimsforestFailoverAction::Idle
+            NimsforestFailoverAction::Idle
             | NimsforestFailoverAction::FinishShutdown
             | NimsforestFailoverAction::Wait(_)
             | NimsforestFailoverAction::AcquireLease
@@ -402,7 +384,7 @@ impl ForestPropertyTestModel {
     /// Plays the mover, which does nothing to a stream without a leader.
     fn move_replicas(&mut self, name: &str, goal: &ReplicaGoal, river_is_read: bool) {
         let ReplicaCountGoal::Exactly(count) = goal.count else { panic!("{name} must get no journal") };
-        let may_shrink = name == RIVER || self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER;
+        let may_shrink = self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER;
         let nodes: Vec<_> = self.nodes.keys().cloned().collect();
         self.update_stream(name, |stream| {
             if stream.leader.is_none() {
@@ -575,8 +557,8 @@ fn time_until_failover(fault: fn(usize) -> TestInjectedFault) -> Duration {
 
 #[test]
 fn successor_needs_only_its_own_start_after_the_lease_of_a_silent_holder_has_expired() {
-    // It acquires the lease, deletes the consumers, scales RIVER down, and takes two steps to start.
-    let limit = LEASE_TTL + STEP_INTERVAL * 6;
+    // It acquires the lease, deletes the consumers, and takes a step to start.
+    let limit = LEASE_TTL + STEP_INTERVAL * 4;
     for fault in [TestInjectedFault::KillHost, TestInjectedFault::Partition] {
         let elapsed = time_until_failover(fault);
         assert!(elapsed >= LEASE_TTL - LEASE_RENEWAL_INTERVAL && elapsed <= limit, "{elapsed:?}");
@@ -620,6 +602,10 @@ fn assert_recovers(count: usize, clock_drift: &[i32], faults: &[ScheduledFault])
     for stream in &forest.streams {
         assert_eq!(stream.replicas, if too_few_nodes { 1 } else { 3 });
         assert!(!too_few_nodes || stream.leader.as_ref() == Some(&active), "{forest:#?}");
+        assert!(
+            !OUTPUT_STREAMS.contains(&stream.name.as_str()) || stream.has_replica_on(&active),
+            "{forest:#?}"
+        );
     }
 }
 

@@ -5,7 +5,7 @@ use forest_jetstream::system::MetaGroupMember;
 use super::*;
 use forest_core::streams::HELD;
 
-use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, SOIL};
+use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, RIVER, SOIL};
 
 /// Failover decision inputs of one node. Each test changes the fields that it is about.
 struct FailoverDecisionTestInputs {
@@ -17,8 +17,8 @@ struct FailoverDecisionTestInputs {
     lease: LeaderLease,
     promote_target: Option<&'static str>,
     contents: NimsforestStreamAndConsumerState,
-    replicas: Option<StreamInventory>,
-    awaits_copies: bool,
+    has_started: bool,
+    pending_meta_leader: Option<&'static str>,
     group: MetaGroup,
     leaving_node: Option<&'static str>,
     failed_starts: u32,
@@ -64,8 +64,8 @@ fn ready_scenario(count: usize) -> FailoverDecisionTestInputs {
                 bound: false,
             }),
         },
-        replicas: None,
-        awaits_copies: true,
+        has_started: true,
+        pending_meta_leader: None,
         group: MetaGroup { leader: leader.to_owned(), members },
         leaving_node: None,
         failed_starts: 0,
@@ -130,8 +130,8 @@ impl FailoverDecisionTestInputs {
             group: Some(&group),
             down_nodes: &BTreeSet::new(),
             contents: Some(&self.contents),
-            replicas: self.replicas.as_ref(),
-            awaits_copies: self.awaits_copies,
+            has_started: self.has_started,
+            pending_meta_leader: self.pending_meta_leader,
             failed_starts: self.failed_starts,
             awaits_leader_transfer: self.awaits_leader_transfer,
             awaits_scale_up: true,
@@ -237,21 +237,6 @@ fn nimsforest_start_waits_until_this_node_and_another_are_current_in_the_meta_gr
 }
 
 #[test]
-fn node_transfers_all_raft_leaderships_away_before_starting_nimsforest() {
-    let transfer = |raft_group| NimsforestFailoverAction::TransferLeader(raft_group, "n2".to_owned());
-    let meta = ready_scenario(3).with(|scenario| scenario.group.leader = "n1".to_owned());
-    assert_eq!(meta.next_action(), transfer(RaftGroupId::Meta));
-    for (index, name) in [LEASE_STREAM, RIVER, HUMUS, SOIL, HELD].into_iter().enumerate() {
-        let local_leader = ready_scenario(3)
-            .with(|scenario| scenario.contents.streams[index] = stream(name, "n1", &["n2", "n3"]));
-        assert_eq!(local_leader.next_action(), transfer(RaftGroupId::Stream(name.to_owned())));
-    }
-    let decomposer = Some(NimsforestDecomposerConsumerState { leader: Some("n1".to_owned()), bound: false });
-    let local_leader = ready_scenario(3).with(|scenario| scenario.contents.decomposer = decomposer);
-    assert_eq!(local_leader.next_action(), transfer(RaftGroupId::Decomposer));
-}
-
-#[test]
 fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() {
     let led_by = |node: &str| {
         let leader = node.to_owned();
@@ -259,7 +244,7 @@ fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() 
     };
     assert_eq!(
         led_by("n1").with_nimsforest_running().next_action(),
-        NimsforestFailoverAction::Wait(FailoverWaitReason::MetaLeaderTransfer)
+        NimsforestFailoverAction::TransferMetaLeader("n2".to_owned())
     );
     assert_eq!(
         led_by("n2").with_nimsforest_running().next_action(),
@@ -277,89 +262,56 @@ fn meta_leadership_moves_off_the_active_node_before_a_planned_nimsforest_stop() 
         NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange),
         "no other node can lead"
     );
-    // Exactly one standby node takes meta leadership from the holder.
-    let standby = |holder: &str| {
-        let lease_state = LeaderLeaseState::HeldByOther(holder.to_owned());
-        led_by(holder).with(|scenario| scenario.lease_state = lease_state)
-    };
-    let transfer = NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, "n1".to_owned());
-    assert_eq!(standby("n2").next_action(), transfer);
-    let standby_wait =
-        |holder: &str| NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere(holder.to_owned()));
-    assert_eq!(
-        standby("n2").with(|scenario| scenario.group.leader = "n1".to_owned()).next_action(),
-        standby_wait("n2")
-    );
-    assert_eq!(
-        standby("n2").with(|scenario| scenario.process = RunningEngineKind::Nothing).next_action(),
-        standby_wait("n2")
-    );
-    let last = standby("n2").with(|scenario| {
-        scenario.nodes.insert("n0".to_owned());
-        scenario.group.members.push(MetaGroupMember { name: "n0".to_owned(), current: true });
+}
+
+#[test]
+fn active_node_places_the_meta_leader_only_after_its_start() {
+    let led_by =
+        |node: &str| ready_scenario(3).with_nimsforest_running().with(|it| it.group.leader = node.to_owned());
+    let transfer = |node: &str| NimsforestFailoverAction::TransferMetaLeader(node.to_owned());
+
+    assert_eq!(led_by("n1").next_action(), transfer("n2"));
+    assert_eq!(led_by("n2").with(|it| it.pending_meta_leader = Some("n1")).next_action(), transfer("n1"));
+    assert_eq!(led_by("n2").next_action(), NimsforestFailoverAction::Idle);
+    assert_eq!(led_by("n1").with(|it| it.has_started = false).next_action(), NimsforestFailoverAction::Idle);
+}
+
+#[test]
+fn successor_of_a_dead_node_starts_without_moving_a_leader_or_a_replica() {
+    let scenario = ready_scenario(3).down("n2").with(|scenario| {
+        scenario.group.leader = "n1".to_owned();
+        for status in &mut scenario.contents.streams {
+            *status = stream(&status.name, "n1", &["n2", "n3"]);
+        }
     });
-    assert_eq!(last.next_action(), standby_wait("n2"), "n0 is the first standby node");
-    // The node named in the lease becomes meta leader once.
-    let named = |leader: &str| {
-        standby("n2").with(|scenario| {
-            (scenario.group.leader, scenario.lease.requested_meta_leader) =
-                (leader.to_owned(), "n2".to_owned());
-        })
-    };
+
+    assert_eq!(scenario.next_action(), NimsforestFailoverAction::Start);
+}
+
+#[test]
+fn active_node_of_four_or_five_fetches_the_replicas_of_its_output_while_nimsforest_is_stopped() {
+    let without_humus =
+        |count| ready_scenario(count).with(|it| it.contents.streams[2] = stream(HUMUS, "n2", &["n3", "n4"]));
+    let fetch = move_of(&[HUMUS], &exactly(3).led_by("n1"));
+
+    assert_eq!(without_humus(5).next_action(), fetch);
+    let grown =
+        ready_scenario(5).with(|it| it.contents.streams[2] = stream(HUMUS, "n2", &["n1", "n3", "n4"]));
+    assert_eq!(grown.next_action(), fetch);
     assert_eq!(
-        named("n1").next_action(),
-        NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, "n2".to_owned())
+        without_humus(4).with_nimsforest_running().next_action(),
+        NimsforestFailoverAction::Stop(NimsforestStopReason::ReplicaChange)
     );
-    assert_eq!(named("n2").next_action(), standby_wait("n2"));
+    for impossible in [without_humus(5).down("n5"), without_humus(6)] {
+        assert_eq!(impossible.next_action(), NimsforestFailoverAction::Start);
+    }
 }
 
 #[test]
-fn third_node_takes_meta_leadership_before_a_switchover() {
-    let action = |promoted: &'static str, leader: &str| {
-        let scenario = ready_scenario(3).with(|scenario| {
-            scenario.lease_state = LeaderLeaseState::HeldByOther("n2".to_owned());
-            scenario.promote_target = Some(promoted);
-            scenario.group.leader = leader.to_owned();
-        });
-        scenario.next_action()
-    };
-    let transfer = NimsforestFailoverAction::TransferLeader(RaftGroupId::Meta, "n1".to_owned());
-    let wait = NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere("n2".to_owned()));
+fn successor_is_a_node_with_the_replicas_of_the_output() {
+    let action = ready_scenario(5).with_nimsforest_running().next_action_with(Duration::ZERO, &[], true);
 
-    assert_eq!([action("n3", "n2"), action("n3", "n3")], [transfer.clone(), transfer]);
-    assert_eq!([action("n1", "n2"), action("n1", "n1")], [wait.clone(), wait]);
-}
-
-#[test]
-fn nimsforest_river_stream_is_scaled_down_onto_another_node_while_a_replica_is_down() {
-    let river = |leader, others: &[&str]| {
-        let river = stream(RIVER, leader, others);
-        ready_scenario(3).with(|scenario| scenario.contents.streams[1] = river)
-    };
-    let with_n2_down = |scenario: FailoverDecisionTestInputs| {
-        scenario.down("n2").with(|scenario| {
-            scenario.group.leader = "n3".to_owned();
-            for stream in &mut scenario.contents.streams {
-                if stream.leader.as_deref() == Some("n2") {
-                    (stream.leader, stream.followers) =
-                        (Some("n3".to_owned()), vec![("n1".to_owned(), true), ("n2".to_owned(), false)]);
-                }
-            }
-        })
-    };
-    assert_eq!(with_n2_down(ready_scenario(3)).next_action(), move_of(&[RIVER], &single_replica_on("n3")));
-    let transfer =
-        NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), "n3".to_owned());
-    assert_eq!(with_n2_down(river("n1", &["n2", "n3"])).next_action(), transfer);
-    assert_eq!(with_n2_down(river("n3", &[])).next_action(), NimsforestFailoverAction::Start);
-    // While NimsForest runs, the stream is scaled up once the dead node is back, and is never scaled down.
-    let running = |mut scenario: FailoverDecisionTestInputs| {
-        scenario.process = RunningEngineKind::Nimsforest;
-        scenario
-    };
-    assert_eq!(running(with_n2_down(river("n3", &[]))).next_action(), NimsforestFailoverAction::Idle);
-    assert_eq!(running(river("n3", &[])).next_action(), move_of(&[RIVER], &exactly(3)));
-    assert_eq!(running(with_n2_down(ready_scenario(3))).next_action(), NimsforestFailoverAction::Idle);
+    assert_eq!(action, NimsforestFailoverAction::Stop(NimsforestStopReason::Switchover("n3".to_owned())));
 }
 
 #[test]
@@ -507,28 +459,6 @@ fn successor_scenario() -> FailoverDecisionTestInputs {
         scenario.lease.holder = "n2".to_owned();
         scenario.lease_state = LeaderLeaseState::HeldByOther("n2".to_owned());
     })
-}
-
-#[test]
-fn successor_of_a_dead_holder_transfers_leaderships_but_changes_no_stream_before_it_has_the_lease() {
-    let wait = NimsforestFailoverAction::Wait(FailoverWaitReason::ActiveElsewhere("n2".to_owned()));
-    let age = LEASE_TTL / 2;
-    let leads_river = successor_scenario()
-        .with(|scenario| scenario.contents.streams[1] = stream(RIVER, "n1", &["n0", "n2"]));
-    assert_eq!(leads_river.next_action_with(age, &[], false), wait, "the holder is only slow");
-    assert_eq!(
-        leads_river.next_action_with(age, &["n2"], false),
-        NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(RIVER.to_owned()), "n0".to_owned())
-    );
-    let prepared =
-        successor_scenario().with(|scenario| scenario.contents.observers = vec!["observer-1".to_owned()]);
-    assert_eq!(prepared.next_action_with(age, &["n2"], false), wait);
-    // The meta leader still reports n2 as current.
-    let holder = successor_scenario().with(|scenario| scenario.lease_state = LeaderLeaseState::Held);
-    assert_eq!(
-        holder.next_action_with(Duration::ZERO, &["n2"], false),
-        move_of(&[RIVER], &single_replica_on("n0"))
-    );
 }
 
 #[test]

@@ -122,22 +122,6 @@ fn client_proxy_switches_to_a_new_server_process_and_closes_old_connections() {
 }
 
 #[test]
-fn client_proxy_port_can_be_bound_as_soon_as_the_proxy_has_released_it() {
-    let fixture = NimsforestClientProxyFixture::new(free_address());
-    for pid in 1..50 {
-        fixture.set_target(pid, fake_engine("one"));
-        let client = fixture.client("one");
-        fixture.proxy.release_handle().release_blocking();
-        // Bind as a NATS server does. That works despite lingering connections, but not while another listener exists.
-        let listener = TcpListener::bind(fixture.listen).unwrap();
-        assert!(is_closed(client));
-        drop(listener);
-    }
-    // The last status still names the released process.
-    assert!(TcpStream::connect(fixture.listen).is_err());
-}
-
-#[test]
 fn client_proxy_reports_its_port_in_use_and_binds_it_once_it_is_free() {
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
     let fixture = NimsforestClientProxyFixture::new(other.local_addr().unwrap());

@@ -15,10 +15,10 @@ use forest_jetstream::monitor::MonitoringClient;
 use futures::future::join_all;
 
 use super::store::EventStore;
-use super::{EVENT_SUBJECTS, is_queue, make_queue};
+use super::{EVENT_SUBJECTS, history, is_queue, make_queue};
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
-use crate::nimsforest::streams::{self, RIVER};
+use crate::nimsforest::streams::{self, NIMSFOREST_STREAMS, RIVER};
 use crate::node::ObservedShare;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
@@ -32,8 +32,8 @@ const OBSERVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for which a running NimsForest may lack the queue before that is reported.
 const RISK_THRESHOLD: Duration = Duration::from_mins(10);
 
-/// Makes sure that a starting NimsForest, whose trees consume before its nims listen, finds no event. `nats` must be
-/// connected to the standby server, and NimsForest must not be running anywhere.
+/// Makes sure that a starting NimsForest, whose trees consume before its nims listen, finds no event. NimsForest must be
+/// held on every node.
 ///
 /// # Errors
 /// Fails if a request keeps failing. No event is lost, and the next call continues the work.
@@ -42,9 +42,26 @@ pub async fn prepare_start(
     settings: &AgentSettings,
     share: &ObservedShare,
 ) -> NatsResult<()> {
-    streams::ensure_streams_on(nats, settings.node.as_str()).await?;
-    super::history::prepare_stream(nats, settings.node.as_str()).await;
+    Poller::new(STEP_TIMEOUT, POLL_INTERVAL).until(|| create_missing_streams(nats)).await?;
     Poller::new(STEP_TIMEOUT, POLL_INTERVAL).until(|| convert(nats, settings, share)).await
+}
+
+/// Creates the streams that a forest without a lease still lacks.
+///
+/// Until the meta leader counts a new server as online, it would put them on the witness. The history comes first, because it
+/// has a size limit for which the witness has no room.
+async fn create_missing_streams(nats: &NatsClient) -> NatsResult<()> {
+    let state = streams::fetch_state(nats, &NIMSFOREST_STREAMS).await?;
+    let history = history::ensure_stream(nats).await;
+    if state.streams.len() < NIMSFOREST_STREAMS.len() {
+        history?;
+        return streams::create_streams(nats, 1).await;
+    }
+
+    if let Err(err) = history {
+        tracing::warn!(%err, "failed to create the stream that keeps finished events");
+    }
+    Ok(())
 }
 
 /// Returns once `RIVER` is a queue. Until then, the running NimsForest consumes it itself.

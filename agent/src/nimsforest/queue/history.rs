@@ -15,6 +15,7 @@ use forest_core::output::EventState;
 use forest_core::streams::{HISTORY_STREAM, MIN_NODES_FOR_FAILOVER};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
+use forest_jetstream::hedge::hedge_request;
 use serde_json::{Value, json};
 
 use super::QUEUED_PREFIX;
@@ -57,19 +58,13 @@ fn stream_config(replicas: usize) -> Value {
     })
 }
 
-/// Creates the stream on `node` before a start of NimsForest, whose own server has no tag by which to place it.
-pub(super) async fn prepare_stream(nats: &NatsClient, node: &str) {
-    if let Err(err) = streams::ensure_stream_on(nats, HISTORY_STREAM, &stream_config(1), node).await {
-        tracing::warn!(%err, "failed to create {HISTORY_STREAM}, so finished events are not kept");
-    }
-}
-
-/// Creates the stream while NimsForest runs, as after an upgrade, unless it exists.
-async fn ensure_stream(nats: &NatsClient) -> NatsResult<()> {
-    if streams::fetch_stream(nats, HISTORY_STREAM).await?.is_some() {
+/// Creates the stream with as many replicas as `RIVER` has, unless it exists.
+pub(super) async fn ensure_stream(nats: &NatsClient) -> NatsResult<()> {
+    if hedge_request(|| streams::fetch_stream(nats, HISTORY_STREAM)).await?.is_some() {
         return Ok(());
     }
-    let replicas = nats.stream_info(RIVER).await?.config.num_replicas.clamp(1, MIN_NODES_FOR_FAILOVER);
+    let river = streams::fetch_stream(nats, RIVER).await?;
+    let replicas = river.map_or(1, |river| river.replicas.min(MIN_NODES_FOR_FAILOVER));
     streams::request(nats, &format!("STREAM.CREATE.{HISTORY_STREAM}"), &stream_config(replicas))
         .await
         .map(drop)

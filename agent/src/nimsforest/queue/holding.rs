@@ -23,16 +23,13 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs for the lifetime of the agent, and works while this node runs NimsForest.
 pub async fn drain(context: NodeContext) {
     let mut client = CachedNatsClient::default();
-    let mut status_updates = context.status_updates.clone();
+    let mut observed = context.observed.clone();
 
-    loop {
-        let Ok(Some(target)) =
-            status_updates.wait_for(|it| it.proxy_target.is_some()).await.map(|it| it.proxy_target)
-        else {
-            return;
-        };
+    while observed.wait_for(|observed| observed.nimsforest.runs.serving_pid().is_some()).await.is_ok() {
+        let target = context.status_updates.borrow().proxy_target;
+        let address = target.map_or(context.settings.listen.client, |target| target.address);
         let round = async {
-            let nats = client.get_or_connect(target.address, None, QUICK_REQUEST_TIMEOUT).await?;
+            let nats = client.get_or_connect(address, None, QUICK_REQUEST_TIMEOUT).await?;
             run_round(&nats).await
         };
         let delay = round.await.unwrap_or_else(|err| {

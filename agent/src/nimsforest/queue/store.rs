@@ -36,7 +36,7 @@ const ACCEPTED_HEADER: &str = "Forest-Accepted";
 const ERROR_HEADER: &str = "Forest-Error";
 /// Number of events that are moved at a time.
 const MOVE_BATCH_SIZE: usize = 50;
-/// Time that a write may wait for each write ahead of it in its batch. A standby server syncs every message and every
+/// Time that a write may wait for each write ahead of it in its batch. A replica syncs every message and every
 /// deletion to disk before it handles the next.
 const QUEUED_WRITE_ALLOWANCE: Duration = Duration::from_secs(1);
 /// Interval at which a stream is read while the responses to its deletions are outstanding. They normally come sooner.

@@ -96,7 +96,7 @@ impl WebhookIntake {
         }
     }
 
-    /// Connects to the engine's own port, because the client port is closed while NimsForest starts on this node.
+    /// Connects to the engine's own port, because the client port is closed while its server catches up.
     async fn connect(&self, client: &mut CachedNatsClient) -> Option<NatsClient> {
         let server = {
             let observed = self.observed.borrow();

@@ -18,6 +18,19 @@ struct StoreSyncHistory {
     /// The end and the duration of the last sync.
     last_sync: Option<(Instant, Duration)>,
     last_failure: Option<(Instant, Fault)>,
+    mode: StoreSyncMode,
+}
+
+/// How the writes to NimsForest's store reach the disk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum StoreSyncMode {
+    /// The agent syncs them at an interval.
+    #[default]
+    Interval,
+    /// The file system syncs each one.
+    EveryWrite,
+    /// The agent syncs them at an interval, because the file system cannot sync each one.
+    Unsupported,
 }
 
 /// The status of the task that syncs NimsForest's store. Clones share it.
@@ -25,6 +38,23 @@ struct StoreSyncHistory {
 pub struct StoreSyncStatus(watch::Sender<StoreSyncHistory>);
 
 impl StoreSyncStatus {
+    pub fn record_mode(&self, mode: StoreSyncMode) {
+        self.0.send_modify(|history| history.mode = mode);
+    }
+
+    pub fn syncs_every_write(&self) -> bool {
+        self.0.borrow().mode == StoreSyncMode::EveryWrite
+    }
+
+    /// Returns a warning if the store is less durable than it should be.
+    pub fn mode_fault(&self) -> Option<Fault> {
+        if self.0.borrow().mode != StoreSyncMode::Unsupported {
+            return None;
+        }
+        let message = "the file system of NimsForest's store cannot sync every write, so the agent syncs it every second";
+        Some(Fault::new(Reason::StoreSyncUnsupported, message).mark_public())
+    }
+
     /// Records that a sync has started at `now`.
     pub fn record_start(&self, now: Instant) {
         self.0.send_modify(|history| history.running_since = Some(now));

@@ -1,5 +1,5 @@
 //! NimsForest's part of the health checks. On the active node, `engine:process` passes only if the application works. A
-//! running embedded or standby server is not enough.
+//! running server is not enough.
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
@@ -41,7 +41,8 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
     }
     let engine_fault = failed_step_fault(inputs, ReconcileStepName::Engine)
         .filter(|fault| fault.reason != Reason::NimsforestPreparingStore);
-    if let Some(fault) = engine_fault.or_else(|| repeated_failure_fault(&inputs.observed.nimsforest)) {
+    let fault = observed.engine.store_load.fault().or(engine_fault);
+    if let Some(fault) = fault.or_else(|| repeated_failure_fault(&inputs.observed.nimsforest)) {
         return Some(HealthCheckResult::fail(&fault, observed_value, now));
     }
 
@@ -51,14 +52,13 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
         .last_exit
         .as_ref()
         .map_or(String::new(), |(_, fault)| format!("; previous run: {}", fault.message));
-    let message =
-        format!("a standby nats-server (pid {pid}) is preparing the store for NimsForest{last_exit_note}");
+    let message = format!("NimsForest (pid {pid}) is held while its streams are prepared{last_exit_note}");
     let fault =
         Fault::new(Reason::NimsforestPreparingStore, message).with_public_message("NimsForest is starting");
     Some(HealthCheckResult::fail(&fault, observed_value, now).in_progress())
 }
 
-/// Returns whether an operation may change NimsForest's streams: the standby server `pid` serves this node's replicas,
+/// Returns whether an operation may change NimsForest's streams: the held process `pid` serves this node's replicas,
 /// and no start of NimsForest is under way that began before the suspension.
 fn is_suspended(inputs: &HealthCheckInputs<'_>, pid: u32) -> bool {
     inputs.observed.share.suspends_nimsforest()
@@ -72,8 +72,7 @@ pub(super) fn check_monitor_port(
     base_result: &HealthCheckResult,
 ) -> Option<HealthCheckResult> {
     let port = inputs.settings.listen.monitor.port();
-    let is_running = inputs.observed.nimsforest.runs.pid().is_some()
-        && inputs.observed.nimsforest.runs.pid() == inputs.engine.pid();
+    let is_running = inputs.observed.engine.application_pid().is_some();
     let is_unreachable = base_result.reason == Some(Reason::NatsUnreachable);
     if !is_running || !is_unreachable || port == NIMSFOREST_MONITOR_PORT {
         return None;
@@ -134,8 +133,7 @@ fn repeated_failure_fault(nimsforest: &ObservedNimsforest) -> Option<Fault> {
     let (_, fault) = runs.last_exit.as_ref()?;
 
     let message = format!(
-        "NimsForest failed {} times in a row and restarts with backoff; a standby nats-server runs \
-         in the meantime; {}",
+        "NimsForest failed {} times in a row and restarts with backoff; its server runs in the meantime; {}",
         runs.failures, fault.message
     );
     Some(Fault { message, ..fault.clone() })

@@ -33,7 +33,7 @@ impl AgentStateFileContents for StartedEngineBinary {
 #[derive(Clone, Copy, PartialEq)]
 struct DigestInputs {
     engine_pid: Option<u32>,
-    /// The processes that were started from the standby binary: the standby server, the witness and the ingress server.
+    /// The processes that were started from the nats-server beside NimsForest: the engine, the witness and the ingress server.
     standby_pids: [Option<u32>; 3],
     files: [Option<FileIdentity>; 2],
 }

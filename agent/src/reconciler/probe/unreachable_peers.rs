@@ -1,6 +1,6 @@
-//! Keeps unreachable peers out of the first probes of a swapped engine process. This module does no I/O.
+//! Keeps unreachable peers out of the first probes of a new engine process. This module does no I/O.
 //!
-//! A silent peer makes a probe take several seconds. A failover swaps the standby server and NimsForest exactly while a
+//! A silent peer makes a probe take several seconds. A failover may replace a NimsForest exactly while a
 //! peer is down, and waits for the results of the new process before it reports a start or retries one.
 
 use std::time::{Duration, Instant};

@@ -28,7 +28,6 @@ use crate::reconciler::steps::{
     ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
 };
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
-use crate::servers::engine::nimsforest::standby::EmbeddedNatsVersionResolver;
 use crate::servers::engine::restart_request::RestartRequestFile;
 use crate::servers::engine::store::encryption;
 use crate::servers::engine::version::BinaryVersionCache;
@@ -41,19 +40,18 @@ mod apply;
 mod binaries;
 mod decide;
 mod desired;
+mod release;
 mod restart;
 mod server_options;
 mod store_options;
-mod swap;
 
 /// The reconcile step that keeps the engine configured and running. It sends the desired run state to the reconciler,
 /// which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct EngineReconcileStep {
     settings: Arc<AgentSettings>,
-    /// The binary of the standby server, if the engine has one.
+    /// The nats-server beside NimsForest.
     standby_binary: Option<AuxiliaryServerBinary>,
-    embedded_version: EmbeddedNatsVersionResolver,
     cluster_records: ClusterRecordStore,
     supervisor_tx: DesiredRunSender,
     downgrade_guard: StoreDowngradeGuard,
@@ -84,7 +82,6 @@ impl EngineReconcileStep {
         Self {
             settings: Arc::clone(&share_client.settings),
             standby_binary,
-            embedded_version: EmbeddedNatsVersionResolver::new(&share_client.settings, versions),
             cluster_records: ClusterRecordStore::new(share_client.clone()),
             supervisor_tx: supervisor_tx.clone(),
             downgrade_guard: StoreDowngradeGuard::for_engine(&share_client.settings, versions),
@@ -114,7 +111,7 @@ impl EngineReconcileStep {
         id_conflict: Option<Fault>,
     ) -> Result<EngineComparison, Fault> {
         let desired = match id_conflict {
-            Some(fault) => DesiredEngine::IdConflict(fault),
+            Some(fault) => DesiredEngine::StopWithFault(fault),
             None => self.desired_state(observed)?,
         };
         let inputs = self.collect_inputs(observed, &desired)?;
@@ -154,7 +151,6 @@ impl EngineReconcileStep {
             EngineFactToPersist::LaunchDigest(pid, digest) => digest.record(pid),
             EngineFactToPersist::RestartCompleted => RestartRequestFile::new(settings).remove(),
             EngineFactToPersist::Version(version) => self.downgrade_guard.record_running(version),
-            EngineFactToPersist::EmbeddedVersion(version) => self.embedded_version.record_reported(version),
         }
     }
 }

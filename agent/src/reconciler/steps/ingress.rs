@@ -108,7 +108,7 @@ enum DesiredIngressServer {
 }
 
 impl IngressServerReconcileStep {
-    /// Creates the reconcile step for the ingress server. `binary` is the standby server's, or else the witness's.
+    /// Creates the reconcile step for the ingress server. `binary` is also the witness's.
     pub fn new(
         share_client: &ShareClient,
         binary: AuxiliaryServerBinary,
@@ -161,6 +161,10 @@ impl IngressServerReconcileStep {
         }
         if let (Some(fault), None) = (&observed.start_blocker, observed.ingress.pid) {
             return Err(fault.clone());
+        }
+        if !self.settings.auxiliary_binary().is_available() {
+            let message = "the external listener needs a nats-server, but this node has none";
+            return Err(Fault::new(Reason::NimsforestNoServer, message));
         }
         let (Some(_), Some(addresses)) = (last_read.record.record(), observed.addresses.clone()) else {
             return Err(ingress_fault(

@@ -10,7 +10,6 @@ use forest_core::cluster_record::{ClusterRecordFile, NodeLeaveStage, SharedClust
 use forest_core::registry;
 use forest_core::signed_document::StatementKey;
 use forest_core::streams::format_name_list;
-use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::error::NatsServerRequestError;
 use forest_jetstream::peer_remove::PeerRemover;
 use jiff::Timestamp;
@@ -23,17 +22,14 @@ use crate::host::blocking::run_blocking;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::leave::evacuate::{StreamEvacuationProgress, StreamEvacuator};
 use crate::membership::leave::plan::{
-    NodeLeaveAction, NodeLeaveInputs, NodeLeaveMode, NodeLeaveRefusal, NodeLeaveWaitReason,
-    SystemAccountAccess, next_leave_action,
+    NodeLeaveAction, NodeLeaveInputs, NodeLeaveMode, NodeLeaveRefusal, NodeLeaveWaitReason, next_leave_action,
 };
 use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, NodeLeaveStatus};
+use crate::membership::meta_leader;
 use crate::membership::plan::remaining_nodes;
 use crate::membership::store_identity::NodeStoreIdentityChecker;
-use crate::node::{
-    AcceptedDocument, ObservedClusterMember, ObservedNodeState, ObservedShare, SystemAccountEndpoint,
-};
+use crate::node::{AcceptedDocument, ObservedClusterMember, ObservedNodeState, ObservedShare};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
-use crate::servers::engine::EngineProperties;
 use crate::share::client::ShareClient;
 use crate::share::cluster_record::{ClusterRecordStore, describe_update};
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
@@ -49,7 +45,6 @@ pub struct NodeLeaveReconcileStep {
     share_client: ShareClient,
     cluster_records: ClusterRecordStore,
     request_file: LeaveRequestFile,
-    client: Arc<Mutex<CachedNatsClient>>,
     remover: PeerRemover,
     evacuator: Arc<Mutex<StreamEvacuator>>,
     /// What the evacuation was waiting for after its last run, such as a copy and the share of it that is done. A check
@@ -86,7 +81,6 @@ impl NodeLeaveReconcileStep {
             share_client: share_client.clone(),
             cluster_records: ClusterRecordStore::new(share_client.clone()),
             request_file: LeaveRequestFile::new(&share_client.settings),
-            client: Arc::default(),
             remover: PeerRemover::default(),
             evacuator: Arc::new(Mutex::new(StreamEvacuator::new(daemon))),
             evacuation_status: Arc::default(),
@@ -135,23 +129,13 @@ impl NodeLeaveReconcileStep {
             group: observed.cluster.view.meta_group.as_ref(),
             is_serving: observed.engine.process.active || observed.ingress.pid.is_some(),
             needs_tombstone,
-            system_access: self.system_access(observed),
+            can_run_witness: self.settings.auxiliary_binary().is_available(),
         };
 
         let mut quorum_short_since = self.quorum_short_since.lock();
         let action =
             defer_quorum_refusal(next_leave_action(&inputs), &mut quorum_short_since, Instant::now());
         PendingNodeLeaveWork::FollowPlan(Box::new(PlannedNodeLeaveAction { action, request, record }))
-    }
-
-    fn system_access(&self, observed: &ObservedClusterMember) -> SystemAccountAccess {
-        if EngineProperties::of(&self.settings).has_system_user {
-            SystemAccountAccess::EveryNode
-        } else if observed.system_account_endpoint(&self.settings).is_some() {
-            SystemAccountAccess::ThisNode
-        } else {
-            SystemAccountAccess::OtherNodes
-        }
     }
 
     fn compare(&self, observed: &ObservedClusterMember) -> Result<ReconcileStepSyncStatus, Fault> {
@@ -297,7 +281,7 @@ impl NodeLeaveReconcileStep {
                 format!("forced leave: {message}")
             }
             StreamEvacuationProgress::Complete if leader == Some(self.settings.node.as_str()) => {
-                evacuator.step_down_if_meta_leader(&self.settings, observed).await?;
+                StreamEvacuator::step_down_if_meta_leader(&self.settings, observed).await?;
                 return Ok("this node stepped down as meta leader".to_owned());
             }
             StreamEvacuationProgress::Complete => "evacuation of this node is complete".to_owned(),
@@ -311,19 +295,8 @@ impl NodeLeaveReconcileStep {
 
     /// Removes the server `name` from the meta group.
     async fn peer_remove(&self, observed: &ObservedClusterMember, name: &str) -> Result<String, Fault> {
-        let SystemAccountEndpoint { address, key, .. } =
-            observed.system_account_endpoint(&self.settings).ok_or_else(|| {
-                Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
-            })?;
         let to_fault = |err: NatsServerRequestError| Fault::new(Reason::Leaving, err.to_string());
-        let client = self
-            .client
-            .lock()
-            .await
-            .get_or_connect(address, Some(&key), OPERATION_REQUEST_TIMEOUT)
-            .await
-            .map_err(to_fault)?;
-
+        let client = meta_leader::connect(&self.settings, observed).await.map_err(to_fault)?;
         let Some(group) = &observed.cluster.view.meta_group else {
             return Err(leaving_fault(NodeLeaveWaitReason::MetaLeader.to_string()));
         };
@@ -386,6 +359,13 @@ fn leaving_fault(message: impl Into<String>) -> Fault {
 fn describe_refusal(refusal: &NodeLeaveRefusal, node: &str) -> (Reason, String) {
     match refusal {
         NodeLeaveRefusal::LastNode => (Reason::LeaveLastNode, format!("{node} is the forest's only node")),
+        NodeLeaveRefusal::NoWitness => {
+            let message = format!(
+                "without {node}, the forest would need a witness, and it has no nats-server for that; `morpheus shrink FOREST {node}` \
+                 adds one"
+            );
+            (Reason::NoWitness, message)
+        }
         NodeLeaveRefusal::NoQuorum { reachable, total, unreachable } => {
             // The leaving node counts as a voter until it is peer-removed, which itself needs the quorum.
             let voters = total + 1;

@@ -10,9 +10,7 @@ use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordFile, QuorumWitnessAssignment};
 use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildProcessControlRequest;
-use forest_jetstream::client::CachedNatsClient;
 use forest_jetstream::peer_remove::PeerRemover;
-use tokio::sync::Mutex as AsyncMutex;
 
 use self::decide::{
     ObservedQuorumWitnessState, QuorumWitnessAction, QuorumWitnessLaunchFacts, decide, decide_absent,
@@ -23,7 +21,6 @@ use crate::config::AgentSettings;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::data::witness_replicas;
 use crate::host::blocking::run_blocking;
-use crate::membership::admin_server::AdminServerLauncher;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::plan::QuorumWitnessPlan;
 use crate::membership::start_order::wait_for_route_port;
@@ -59,9 +56,7 @@ pub struct QuorumWitnessReconcileStep {
     binary: AuxiliaryServerBinary,
     cluster_records: ClusterRecordStore,
     control: AuxiliaryServerControl,
-    admin_server: AdminServerLauncher,
     versions: BinaryVersionCache,
-    client: Arc<AsyncMutex<CachedNatsClient>>,
     remover: PeerRemover,
     /// `None` in a command that only checks.
     streams: Option<StreamInventoryGatherer>,
@@ -86,14 +81,10 @@ impl QuorumWitnessReconcileStep {
     ) -> Self {
         let settings = Arc::clone(&share_client.settings);
         let cluster_records = ClusterRecordStore::new(share_client.clone());
-        let client = Arc::default();
         let remover = PeerRemover::default();
-        let admin_server =
-            AdminServerLauncher::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
-        admin_server.stop_leftover_server();
         let control = AuxiliaryServerControl::new(ChildProcessName::Witness, supervisor_tx.clone());
         let versions = versions.clone();
-        Self { settings, binary, cluster_records, control, admin_server, versions, client, remover, streams }
+        Self { settings, binary, cluster_records, control, versions, remover, streams }
     }
 
     /// Compares the witness's actual state with its desired state. Blocks, but writes nothing.
@@ -139,9 +130,8 @@ impl QuorumWitnessReconcileStep {
             });
         }
 
-        // Check compatibility before the first start, because a running witness would keep running next to an
-        // incompatible engine.
-        if membership.will_bootstrap() && observed.engine.pid().is_none() && !observed.witness.active {
+        // A running witness would keep running next to an incompatible engine.
+        if !observed.witness.active {
             self.check_version_compatible()?;
         }
 
@@ -212,8 +202,7 @@ impl QuorumWitnessReconcileStep {
         let restart = RestartRequestFile::new(&self.settings).read()?;
         let is_engine_ready = observed.cluster.view.reported_leader.is_some()
             && observed.cluster.view.responding_pid == observed.engine.pid();
-        // The witness is still needed while the standby server runs, because NimsForest is about to replace that
-        // server.
+        // An election would make the start of NimsForest fail.
         let is_engine_ready = is_engine_ready
             && observed.nimsforest.is_ready_if_active(&self.settings, &observed.share, Instant::now());
         let is_engine_replaced =

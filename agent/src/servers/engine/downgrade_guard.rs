@@ -77,7 +77,7 @@ pub struct StoreDowngradeGuard {
     log: PathBuf,
     /// The program in the binaries that are checked.
     program: &'static dyn Engine,
-    /// Whether the engine and a standby server alternate on the store. Any patch release of the same minor version is
+    /// Whether a nats-server may have had the store of NimsForest. Any patch release of the same minor version is
     /// then allowed.
     allows_same_minor: bool,
     versions: BinaryVersionCache,

@@ -13,7 +13,7 @@
 //! messages. The share is read only if a configured path, such as the source of a download, is on it.
 //!
 //! Use [`configured_engine`] for decisions about the cluster. For decisions about the process or its log, use the observed
-//! `running_program`, which may be a standby server.
+//! `running_program`, which may be a nats-server that repairs the store of NimsForest.
 
 pub mod binary;
 pub mod certificate;
@@ -60,7 +60,7 @@ use self::version::BinaryVersionCache;
 use crate::config::AgentSettings;
 pub use properties::EngineProperties;
 
-/// Returns the engine that agent.yaml selects. The process that runs at a given moment may be its standby server
+/// Returns the engine that agent.yaml selects. The process that runs at a given moment may be a nats-server
 /// instead; see [`Engine::identify_process`].
 pub fn configured_engine(settings: &AgentSettings) -> &'static dyn Engine {
     match settings.engine.kind {
@@ -100,13 +100,14 @@ pub trait Engine: fmt::Debug + Sync {
         settings: &AgentSettings,
         address: NodeAddress,
         peers: &[RegisteredNode],
+        expected_voters: usize,
     ) -> Result<Option<ServerLaunchSpec>, Fault>;
 
-    /// Returns the program that the engine process `pid` runs: this one or its standby server. Returns `None` during an
+    /// Returns the program that the engine process `pid` runs: this one or a nats-server. Returns `None` during an
     /// exec, and the caller should then retry.
     fn identify_process(&self, settings: &AgentSettings, pid: u32) -> Option<&'static dyn Engine>;
 
-    /// Checks that the nats-server `binary` can be in one cluster with this engine, as a witness or a standby server.
+    /// Checks that the nats-server `binary` can be in one cluster with this engine, or on its store.
     /// This call blocks.
     ///
     /// # Errors
@@ -132,14 +133,19 @@ pub trait Engine: fmt::Debug + Sync {
 /// Checks that `contents` can be a binary of the engine that agent.yaml selects. The error calls it `display_name`.
 ///
 /// # Errors
-/// Fails with `binary_kind` if it is another program.
+/// Fails with `binary_kind` if it is another program, and with `nimsforest_cannot_be_held`.
 pub fn require_configured_engine(
     settings: &AgentSettings,
     display_name: &str,
     contents: &[u8],
 ) -> Result<(), Fault> {
     settings.engine.kind.require_matching_binary(display_name, contents).map_err(|err| {
-        Fault::new(Reason::BinaryKind, err.to_string())
-            .with_remedy("pass a binary of the engine that engine.kind in agent.yaml selects")
+        let fault = Fault::new(err.reason(), err.to_string());
+        match fault.reason {
+            Reason::BinaryKind => {
+                fault.with_remedy("pass a binary of the engine that engine.kind in agent.yaml selects")
+            }
+            _ => fault,
+        }
     })
 }

@@ -99,8 +99,6 @@ pub enum NatsServerRole<'a> {
     },
     /// The witness, which votes in the meta group but holds no streams.
     Witness,
-    /// The admin server, which has no JetStream and only relays administrative requests.
-    Admin,
     /// The ingress server, which has no JetStream. It accepts only the external users in `clients` and presents the
     /// certificate in the file `certificate`.
     Ingress {

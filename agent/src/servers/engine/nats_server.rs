@@ -44,7 +44,7 @@ const PROPERTIES: EngineProperties = EngineProperties {
     self_managed_streams: &[],
 };
 
-/// nats-server itself. It is also the program of the witness, the standby server and the other auxiliary servers.
+/// nats-server itself. It is also the program of the witness and the other auxiliary servers.
 #[derive(Debug)]
 pub struct NatsServerEngine;
 
@@ -72,6 +72,7 @@ impl Engine for NatsServerEngine {
         _: &AgentSettings,
         _: NodeAddress,
         _: &[RegisteredNode],
+        _: usize,
     ) -> Result<Option<ServerLaunchSpec>, Fault> {
         Ok(None)
     }

@@ -4,6 +4,8 @@
 //! its own. It therefore gets a generated view instead of the shared file. The view is always complete and is built
 //! from the last successful read. It lists this node under the address that NimsForest takes as its own, and omits
 //! entries that would crash NimsForest.
+//!
+//! Every process is started held: its server joins the cluster, and its application waits for a release.
 
 pub mod log_patterns;
 pub mod random_port;
@@ -17,7 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use forest_basics::address::NodeAddress;
-use forest_basics::binary::EngineKind;
+use forest_basics::binary::{EngineKind, NIMSFOREST_HOLD_LINE};
 use forest_basics::fault::Fault;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::reason::Reason;
@@ -75,9 +77,10 @@ impl Engine for NimsforestEngine {
         settings: &AgentSettings,
         address: NodeAddress,
         peers: &[RegisteredNode],
+        expected_voters: usize,
     ) -> Result<Option<ServerLaunchSpec>, Fault> {
         let AgentSettings { forest, node, engine, .. } = settings;
-        let view = render_registry_view(forest, node, address, own_ipv6()?, peers);
+        let view = render_registry_view(forest, node, address, own_ipv6()?, peers, expected_voters);
         let config_path = StateFileKind::RegistryView.path(settings);
         let paths = NimsforestPaths {
             binary: &engine.binary,
@@ -89,6 +92,7 @@ impl Engine for NimsforestEngine {
         let command = command(paths)
             .env(NIMSFOREST_WEBHOOK_VARIABLE, settings.nimsforest_webhook_listen().to_string())
             .run_as(engine.user.as_deref(), Some(&engine.data_dir));
+        let command = ChildCommand { hold_line: Some(NIMSFOREST_HOLD_LINE), ..command };
         Ok(Some(ServerLaunchSpec { command, config: view.into(), config_path, extra_files: Vec::new() }))
     }
 
@@ -102,7 +106,7 @@ impl Engine for NimsforestEngine {
         versions: &BinaryVersionCache,
         binary: &Path,
     ) -> Result<(), Fault> {
-        standby::EmbeddedNatsVersionResolver::new(settings, versions).check_standby(binary)
+        standby::check_compatible(settings, versions, binary)
     }
 
     /// NimsForest logs its own start before that of its embedded server.
@@ -151,12 +155,16 @@ pub fn command(paths: NimsforestPaths<'_>) -> ChildCommand {
 ///
 /// Peers keep their order, and their addresses are normalized. A peer with one of this node's addresses is stale and is
 /// omitted, because NimsForest would connect to itself.
+///
+/// A server on an empty store expects a voter for each route. Routes to loopback therefore stand for this node, and make up
+/// `expected_voters`. NimsForest also needs one to open its cluster port.
 pub fn render_registry_view(
     forest: &ForestId,
     node: &NodeId,
     own_address: NodeAddress,
     first_address: Ipv6Addr,
     peers: &[RegisteredNode],
+    expected_voters: usize,
 ) -> String {
     let mut nodes = vec![view_entry(node.as_str(), forest, &first_address.to_string())];
     let has_own_address = |peer: &&RegisteredNode| {
@@ -164,10 +172,8 @@ pub fn render_registry_view(
     };
     let peers = peers.iter().filter(|peer| !has_own_address(peer));
     nodes.extend(peers.map(|peer| view_entry(peer.id.as_str(), forest, &peer.address.to_string())));
-    // NimsForest opens its cluster port only if it has a peer, and the witness needs that port.
-    if nodes.len() == 1 {
-        nodes.push(view_entry("loopback", forest, &Ipv6Addr::LOCALHOST.to_string()));
-    }
+    let loopback = view_entry("loopback", forest, &Ipv6Addr::LOCALHOST.to_string());
+    nodes.resize(1 + expected_voters.max(nodes.len()), loopback);
     let mut by_forest = serde_json::Map::new();
     by_forest.insert(forest.to_string(), Value::Array(nodes));
     format!("{:#}\n", json!({ "version": 1, "nodes": by_forest }))
@@ -207,7 +213,7 @@ mod tests {
 
     const FIRST_IPV6: &str = "fe80::1";
 
-    fn view_of(entries: &[(&str, &str)]) -> Vec<(String, String)> {
+    fn view_of(entries: &[(&str, &str)], expected_voters: usize) -> Vec<(String, String)> {
         let peer = |(id, ip): &(&str, &str)| RegisteredNode {
             id: id.parse().unwrap(),
             address: ip.parse().unwrap(),
@@ -218,7 +224,14 @@ mod tests {
         let forest = "grove".parse().unwrap();
         let node = "grove-node-1".parse().unwrap();
         let own_address = "fd00::2".parse().unwrap();
-        let text = render_registry_view(&forest, &node, own_address, FIRST_IPV6.parse().unwrap(), &peers);
+        let text = render_registry_view(
+            &forest,
+            &node,
+            own_address,
+            FIRST_IPV6.parse().unwrap(),
+            &peers,
+            expected_voters,
+        );
         let view: Value = serde_json::from_str(&text).unwrap();
         let text = |node: &Value, key: &str| node[key].as_str().unwrap().to_owned();
         let nodes = view["nodes"]["grove"].as_array().unwrap();
@@ -231,16 +244,26 @@ mod tests {
 
     #[test]
     fn node_list_for_nimsforest_has_this_nodes_first_ipv6_and_normalized_peer_addresses() {
-        let view = view_of(&[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")]);
-        let expected =
-            [("grove-node-1", FIRST_IPV6), ("grove-node-2", "fd00::3"), ("grove-node-3", "10.0.0.7")];
+        let view = view_of(&[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")], 0);
+        let expected = [
+            ("grove-node-1", FIRST_IPV6),
+            ("grove-node-2", "fd00::3"),
+            ("grove-node-3", "10.0.0.7"),
+            ("loopback", "::1"),
+        ];
         assert_eq!(view, pairs(&expected));
     }
 
     #[test]
     fn node_list_for_nimsforest_has_a_loopback_peer_if_all_others_have_an_address_of_this_node() {
-        let view = view_of(&[("stale", "fd00::2"), ("stale-too", FIRST_IPV6)]);
+        let view = view_of(&[("stale", "fd00::2"), ("stale-too", FIRST_IPV6)], 0);
         assert_eq!(view, pairs(&[("grove-node-1", FIRST_IPV6), ("loopback", "::1")]));
+    }
+
+    #[test]
+    fn joining_nimsforest_gets_a_route_for_each_voter_that_it_must_expect() {
+        let view = view_of(&[("grove-node-2", "fd00::3")], 12);
+        assert_eq!(view.iter().filter(|(_, ip)| ip != FIRST_IPV6).count(), 12);
     }
 
     #[test]

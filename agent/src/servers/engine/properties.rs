@@ -18,7 +18,7 @@ pub struct EngineProperties {
     /// Whether the binary is a nats-server that reads the configuration that the agent generates. The agent then
     /// chooses the server's name, limits and expected voters, and can validate and reload the configuration.
     pub reads_generated_config: bool,
-    /// Whether the engine runs on one node at a time, while a standby nats-server runs on the store of each other node.
+    /// Whether the engine has an application that runs on one node at a time, and is held on the others.
     pub has_standby_server: bool,
     /// Whether the server has a user in the system account. Without one, system requests need another local server.
     pub has_system_user: bool,

@@ -70,7 +70,7 @@ impl NodeServerOptions {
         let engine = &settings.engine;
         let jetstream = signed.jetstream;
         let mut overridden = jetstream.keys_overridden_by(engine.jetstream);
-        // A standby server must behave like the embedded server that it stands in for, which takes no options.
+        // A server that repairs the store must behave like the embedded server that it stands in for, which takes no options.
         if !EngineProperties::of(settings).reads_generated_config {
             return Ok(Self { overridden, ..Self::default() });
         }

@@ -20,8 +20,6 @@ use forest_host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 
 /// Subdirectory that a nats-server creates in its `store_dir`.
 pub const STORE_SUBDIR: &str = "jetstream";
-/// Location of the directories of all Raft groups, relative to `store_dir`.
-const RAFT_GROUPS_SUBDIR: &str = "jetstream/$SYS/_js_";
 /// Location of the meta group's data, relative to `store_dir`.
 pub const META_GROUP_SUBDIR: &str = "jetstream/$SYS/_js_/_meta_";
 
@@ -103,29 +101,6 @@ fn list_streams(dir: &Path, budget: &mut ListingBudget) -> Result<BTreeMap<Strin
         }
     }
     Ok(by_account)
-}
-
-/// Returns the names of the Raft groups of file streams that have a log in the store, such as `S-R3F-XP5EGCyi`.
-///
-/// # Errors
-/// Fails with `data_dir` if the store cannot be read.
-pub fn stream_raft_groups(dir: &Path) -> Result<Vec<String>, Fault> {
-    let mut groups = list_subdir(dir, RAFT_GROUPS_SUBDIR, &mut ListingBudget::default())?;
-    groups.retain(|group| group.starts_with("S-R") && group.contains("F-"));
-    Ok(groups)
-}
-
-/// Deletes the log of the Raft group `group`, which the server must not be using. Returns whether it existed.
-///
-/// # Errors
-/// Fails with `data_dir` if it cannot be deleted.
-pub fn delete_raft_log(dir: &Path, group: &str) -> Result<bool, Fault> {
-    let groups = open_subdir(dir, RAFT_GROUPS_SUBDIR)?.filter(|groups| groups.contains(group));
-    let Some(groups) = groups else { return Ok(false) };
-    groups.remove(group).map(|()| true).map_err(|err| {
-        let path = groups.untrusted_path().join(group);
-        Fault::new(Reason::DataDir, format!("failed to delete {}: {err}", path.display()))
-    })
 }
 
 /// The size of a store's file system, and the space that the engine's user has left on it.

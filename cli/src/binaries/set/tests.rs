@@ -32,7 +32,8 @@ fn write_executable_with(dir: &TempDir, name: &str, text: &str) -> PathBuf {
     path
 }
 
-const NIMSFOREST: &str = "NATS_CLUSTER_NODE_INFO dep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\t";
+const NIMSFOREST: &str = "NATS_CLUSTER_NODE_INFO Starting embedded NATS server Embedded NATS server started \
+    dep\tgithub.com/nats-io/nats-server/v2\tv2.12.3\t";
 
 fn platform(architecture: CpuArchitecture) -> TargetPlatform {
     TargetPlatform { architecture, image: "debian-12".to_owned(), is_local: false, may_run_servers: false }
@@ -47,6 +48,7 @@ fn find(
     let env = EnvironmentVariables::from([("PATH", path), ("XDG_CACHE_HOME", path)]);
     let args = args::NodeBinaryAndMachineArgs {
         agent_binary: Some(dir.path().join("forest-agent")),
+        needs_auxiliary_server: true,
         ..args::NodeBinaryAndMachineArgs::default()
     };
     let downloader = NatsServerDownloader { ui: &Ui::non_interactive(), env: &env, dry_run: false };

@@ -1,25 +1,56 @@
-//! Selects the nats-server that replaces the standby servers, the witness and the ingress servers of a NimsForest forest.
+//! Selects the nats-server that serves as the witness and the ingress servers of a NimsForest forest.
 
 use std::path::PathBuf;
 
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 
-use crate::binaries::engine_binary::find_or_download_release;
+use crate::binaries::binary_search::candidate_paths;
+use crate::binaries::engine_binary::{StandbyServerRequirement, find_or_download_release};
 use crate::binaries::server_download::NatsServerDownloadOutcome;
 use crate::binaries::set::{BinaryWithSource, NodeBinarySet, resolve_file};
 use crate::binaries::upgrade_check;
 use crate::commands::change::Change;
 use crate::error::CliError;
+use crate::execute::binaries::inspect_new_binaries;
+use crate::machines::discovery::LocatedForest;
+use crate::plan::auxiliary_server;
 use crate::record::artifacts::NodeBinaryKind;
 
-/// The standby server that a command names.
+/// The nats-server that a command selects.
 pub(super) enum StandbyServerChoice {
     File(PathBuf),
     Release(NatsVersion),
+    /// Any with the minor version of the forest.
+    Suitable,
 }
 
 impl Change<'_> {
+    /// Gives the nodes a nats-server if the target needs one beside NimsForest.
+    ///
+    /// # Errors
+    /// Fails like [`Self::add_standby_server`].
+    pub(super) async fn provide_auxiliary_server(&mut self) -> Result<(), CliError> {
+        self.executor.options.binaries.needs_auxiliary_server =
+            auxiliary_server::purpose(&self.target.document).is_some();
+        if !self.target.lacks_auxiliary_server() {
+            return Ok(());
+        }
+
+        let LocatedForest { provider, record, .. } = &self.executor.forest;
+        let mut files = match self.executor.inputs.new_binaries.take() {
+            Some(files) => files,
+            None => inspect_new_binaries(provider, record, None, None, true, self.executor.cx.ui).await?,
+        };
+        let named = self.executor.options.binaries.standby_binary.clone();
+        let choice = named.map_or(StandbyServerChoice::Suitable, StandbyServerChoice::File);
+        let version = self.add_standby_server(choice, &mut files).await?;
+
+        self.target.add_auxiliary_server(&Some(files.binaries.clone()), version)?;
+        self.executor.inputs.new_binaries = Some(files);
+        Ok(())
+    }
+
     /// Adds the chosen server to `files`, and returns its version if that is known.
     ///
     /// # Errors
@@ -41,6 +72,13 @@ impl Change<'_> {
                     find_or_download_release(version, &files.binaries.architecture, downloader).await?,
                     Some(version),
                 )
+            }
+            StandbyServerChoice::Suitable => {
+                let (architecture, downloader) = (&files.binaries.architecture, self.executor.downloader());
+                let candidates = candidate_paths("nats-server", architecture, downloader.env);
+                let requirement =
+                    StandbyServerRequirement::beside(self.observed.server_versions().pop_first());
+                (requirement.find_or_download(candidates, architecture, downloader).await?, None)
             }
         };
 

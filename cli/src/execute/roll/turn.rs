@@ -6,7 +6,9 @@ use std::time::Duration;
 use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::wait::Poller;
-use forest_core::health::{GateState, HealthCheckName, HealthReport, ReportedHealthCheckResult};
+use forest_core::health::{
+    GateState, HealthCheckName, HealthReport, NimsforestRole, ReportedHealthCheckResult,
+};
 use forest_core::rpc;
 use forest_core::spec::server_config::ServerConfigState;
 use tokio::time::Instant;
@@ -152,6 +154,12 @@ impl<'a> NodeTurn<'a> {
         !self.before.as_ref().is_some_and(is_engine_running)
     }
 
+    /// Returns whether this turn of a deployment only prepares a standby. The last one follows NimsForest in any case.
+    fn is_of_standby(&self) -> bool {
+        self.roll.nodes.last() != Some(self.node())
+            && self.before.as_ref().is_some_and(|report| report.role == NimsforestRole::Standby)
+    }
+
     /// Makes the change, and returns when the node runs with it.
     pub(super) async fn change(
         &self,
@@ -191,6 +199,9 @@ impl<'a> NodeTurn<'a> {
                 Ok(reboot(executor, self.node(), &boots[self.node()], self.roll, progress).await?)
             }
             NodeChange::ServerConfig { .. } => self.load_server_config(executor, progress).await,
+            NodeChange::EngineFiles(_) if self.is_of_standby() => {
+                self.load_server_config(executor, progress).await
+            }
             NodeChange::EngineFiles(_) => load_engine_files(executor, self.roll, progress).await,
             NodeChange::Binaries(upgrade) => self.install_binaries(executor, upgrade, progress).await,
         }

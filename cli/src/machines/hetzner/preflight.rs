@@ -16,7 +16,6 @@ use super::server_settings::NewServerSettings;
 use super::storage_box::{require_access, require_unlocked};
 use crate::binaries::elf::CpuArchitecture;
 use crate::binaries::set::{NodeBinarySet, TargetPlatform};
-use crate::config::EngineKind;
 use crate::error::CliError;
 use crate::machines::OrderRequest;
 use crate::machines::binary_selection::{BinarySelection, SelectedBinaries};
@@ -129,9 +128,7 @@ impl HetznerProvider {
         }
 
         let account_warning = if accounts.is_none() { Some(self.shared_account_warning()) } else { None };
-        let notes = connection_limit_warning(registry, total_nodes.saturating_sub(listed_nodes))
-            .into_iter()
-            .chain(nimsforest_note(files.binaries.engine_kind, total_nodes));
+        let notes = connection_limit_warning(registry, total_nodes.saturating_sub(listed_nodes)).into_iter();
         let notes = notes.chain(account_warning).chain(servers.notes.clone()).collect();
 
         Ok(HetznerPreflightResult {
@@ -179,17 +176,6 @@ impl HetznerProvider {
 /// Returns whether an offered server type has this CPU architecture, given as a target name such as `x86_64`.
 fn has_architecture(offer: &HetznerServerOffer, architecture: &str) -> bool {
     CpuArchitecture::from_api_name(&offer.architecture).is_some_and(|offered| offered.name() == architecture)
-}
-
-/// Returns a note on how NimsForest behaves in a forest of `total_nodes` nodes, if there is more than one.
-fn nimsforest_note(kind: EngineKind, total_nodes: usize) -> Option<String> {
-    if kind != EngineKind::Nimsforest || total_nodes <= 1 {
-        return None;
-    }
-
-    Some(format!(
-        "NimsForest runs on one of the {total_nodes} nodes at a time, and the others run a standby nats-server"
-    ))
 }
 
 fn connection_limit_warning(registry: &Registry, new_nodes: usize) -> Option<String> {

@@ -60,6 +60,7 @@ impl Reason {
                 | Self::StoreSyncSlow
                 | Self::EngineLogFlood
                 // These last until the operator acts, which may itself take a command.
+                | Self::StoreSyncUnsupported
                 | Self::CertificateExpiring
                 | Self::SuppliedCertificateExpiring
                 | Self::SuppliedCertificateExpired

@@ -74,7 +74,7 @@ macro_rules! reasons_with_those_of_commands {
             BinaryMissing = "binary_missing", "install it, or specify its path";
             /// A binary is not the engine that the forest runs, such as a nats-server in place of NimsForest.
             BinaryKind = "binary_kind",
-                "pass a binary of the forest's engine, which cannot change, and NimsForest's standby server as \
+                "pass a binary of the forest's engine, which cannot change, and a nats-server for NimsForest's forest as \
                  engine.standby_binary; when you plant a forest, --forest-binary selects \
                  NimsForest, and --engine-binary selects nats-server; without either, engine.kind decides";
             /// A port that a node needs is in use.

@@ -141,9 +141,7 @@ fn find_engine_skew(state: &ForestState<'_>) -> Option<Problem> {
     }
     let version = |report: &HealthReport| report.engine.version.as_ref()?.parse::<NatsVersion>().ok();
     if state.reports().any(|report| report.engine.kind == EngineKind::Nimsforest.as_str()) {
-        // The standby servers need not have the patch version of the server that NimsForest embeds.
-        let next = "on each node, set engine.server.binary in agent.yaml to a nats-server with the minor version that \
-                    NimsForest embeds";
+        let next = "run `morpheus upgrade FOREST --engine-binary FILE` with the NimsForest that all nodes should run";
         return find_skew(state, "minor versions of nats-server", next, |report| {
             Some(version(report)?.minor())
         });

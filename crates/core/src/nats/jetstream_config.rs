@@ -24,7 +24,7 @@ forest_basics::config_sections! {
     #[derive(Copy, Default, Deserialize)]
     JetStreamSection {
         /// When the server syncs messages to disk: before each acknowledgement, or at an interval of `100ms` to `1h`.
-        /// NimsForest takes only an interval. Default: `always`, or `1s` with NimsForest.
+        /// NimsForest takes only an interval, for its active node. Default: `always`, or `1s` on one or two nodes of NimsForest.
         #[schemars(with = "Option<String>")]
         sync: Option<JetStreamSyncPolicy> as "`always` or duration",
         /// Limit for file streams. A percentage refers to the size of the store's file system. Default: 75 % of

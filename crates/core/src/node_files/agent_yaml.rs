@@ -134,7 +134,7 @@ forest_basics::config_sections! {
         /// Download source of the engine binary.
         #[serde(serialize_with = "serialize_flow_map")]
         download: Option<BinaryDownloadUrlAndDigest>,
-        /// The standby nats-server, which runs while NimsForest is not active on this node.
+        /// The nats-server beside NimsForest, for the witness, the ingress server and the repair of a store.
         server: Option<StandbyServerSection>,
         /// JetStream store directory.
         data_dir: Option<PathBuf> as "path" = "/var/lib/nimsforest/jetstream",
@@ -152,11 +152,11 @@ forest_basics::config_sections! {
         encrypt_routes: Option<bool>,
     }
 
-    /// The `engine.server` section, which configures the standby nats-server.
+    /// The `engine.server` section, which configures the nats-server beside NimsForest.
     StandbyServerSection {
-        /// Binary of the standby nats-server. Default: `/opt/nimsforest/bin/nats-server`.
+        /// Its binary. Default: `/opt/nimsforest/bin/nats-server`.
         binary: Option<PathBuf> as "path",
-        /// Download source of the standby server's binary.
+        /// Download source of that binary.
         #[serde(serialize_with = "serialize_flow_map")]
         download: Option<BinaryDownloadUrlAndDigest>,
     }
@@ -256,7 +256,7 @@ impl AgentYaml {
         }
     }
 
-    /// Sets the engine, and the download source of its standby server.
+    /// Sets the engine, and the download source of the nats-server beside it.
     #[must_use]
     pub fn with_binaries(self, engine: EngineSection, standby: Option<BinaryDownloadUrlAndDigest>) -> Self {
         let server = standby.map(|download| StandbyServerSection { binary: None, download: Some(download) });

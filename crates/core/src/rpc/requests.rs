@@ -55,7 +55,7 @@ pub struct Upgrade {
     pub agent: Option<BinaryDownloadUrlAndDigest>,
     /// The new engine, or `None` to keep the current one.
     pub engine: Option<BinaryDownloadUrlAndDigest>,
-    /// The new nats-server for NimsForest's standby server, witness and ingress server, or `None` to keep the current one.
+    /// The new nats-server for NimsForest's witness and ingress server, or `None` to keep the current one.
     pub standby: Option<BinaryDownloadUrlAndDigest>,
     /// The options for restarting the engine.
     pub restart: RestartOptions,

@@ -31,7 +31,7 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "path or URL", "x-remedy" = "use a path, or a URL such as https://HOST/PATH"))]
     pub binary: Option<BinaryLocation>,
-    /// The nats-server for NimsForest's standby and ingress servers. If the file's contents change, the nodes are upgraded
+    /// The nats-server for NimsForest's witness and ingress servers. If the file's contents change, the nodes are upgraded
     /// one at a time. Default: the current binary, and for a new forest a matching server in `PATH`, or a download.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "path"))]

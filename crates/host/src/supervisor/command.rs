@@ -35,6 +35,9 @@ pub struct ChildCommand {
     pub store_dir: Option<PathBuf>,
     /// Whether the user keeps the capability to listen on a port below 1024. It takes effect like `user`.
     pub binds_privileged_port: bool,
+    /// The line of standard output after which the child is held until it is
+    /// [released](super::ChildProcessControlRequest::Release). It takes effect like `user`.
+    pub hold_line: Option<&'static str>,
 }
 
 impl ChildCommand {
@@ -49,6 +52,7 @@ impl ChildCommand {
             user: None,
             store_dir: None,
             binds_privileged_port: false,
+            hold_line: None,
         }
     }
 

@@ -17,6 +17,7 @@ mod adopt;
 mod command;
 mod env_marker;
 mod handle;
+mod hold;
 mod limits;
 mod log;
 mod pid_records;
@@ -36,6 +37,7 @@ use forest_basics::reason::Reason;
 
 pub use self::command::{ChildCommand, inherited_env};
 pub use self::handle::ChildProcessSupervisorHandle;
+pub use self::hold::HoldState;
 pub use self::limits::{ChildLogLimits, SupervisorLimits};
 pub use self::log::{
     CHILD_OUTPUT_TARGET, ChildLogFilter, ChildLogLineRetentionClass, LOG_DIR, LogRotationGate,

@@ -1,5 +1,7 @@
 //! The requests that a handle sends to its supervisor task.
 
+use std::time::Duration;
+
 use tokio::sync::oneshot;
 
 use super::command::ChildCommand;
@@ -27,14 +29,13 @@ pub enum ChildProcessControlRequest {
         /// is running by now.
         pid: u32,
     },
-    /// Run a different command once, without restarting it. However it exits, the regular command starts again
-    /// immediately.
-    RunOnce {
-        /// Pid of the child process to stop so that the one-off command can run.
-        replace_pid: u32,
-        /// The one-off command.
-        command: ChildCommand,
-        /// Human-readable reason for running the one-off command.
+    /// Let this process continue, if it is held. However it exits, the next one starts immediately, and is held again.
+    Release {
+        /// Pid of the held child. The request is ignored if a different process is running by now.
+        pid: u32,
+        /// Time since boot from which the request is ignored, because the agent may have been frozen since it was made.
+        expires_at: Option<Duration>,
+        /// Human-readable reason for the release.
         reason: String,
     },
 }

@@ -1,9 +1,10 @@
 //! Spawns all child processes from a dedicated thread, so that a binary on a hung file system blocks nothing else.
 //!
 //! A child gets its own process group, `/dev/null` as stdin, and its log file (opened with `O_APPEND`) as stdout and
-//! stderr. It keeps none of the agent's descriptors open, so neither is affected when the other dies.
+//! stderr, unless stdout is the pipe of its [`hold`]. It keeps none of the agent's descriptors open, so neither is affected when the other dies.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
@@ -19,7 +20,7 @@ use tokio::sync::oneshot;
 
 use super::command::ChildCommand;
 use super::pid_records::{ChildPidFileEntry, PidRecordStore, PidWithStartTime};
-use super::{env_marker, log, process, spawn_lock};
+use super::{env_marker, hold, log, process, spawn_lock};
 use crate::service_user::ServiceUser;
 use crate::signals::with_signals_unblocked;
 
@@ -88,20 +89,14 @@ impl PreStartHook {
     pub fn followed_by(self, next: Self) -> Self {
         Self::new(move |command| (self.0)(command).and_then(|()| (next.0)(command)))
     }
-
-    /// Returns a hook that calls `prepare` first and then this hook.
-    pub fn preceded_by(self, prepare: impl Fn() + Send + Sync + 'static) -> Self {
-        Self::new(move |command| {
-            prepare();
-            (self.0)(command)
-        })
-    }
 }
 
 #[derive(Debug)]
 pub(super) struct SpawnedProcess {
     pub(super) id: PidWithStartTime,
     pub(super) fd: OwnedFd,
+    /// The pipe of its standard output, if it is to be held.
+    pub(super) pipe: Option<File>,
 }
 
 type SpawnResultSender = oneshot::Sender<Result<SpawnedProcess, SpawnError>>;
@@ -186,7 +181,7 @@ impl SpawnerThread {
         let log = log::open_or_create(&request.log_path).map_err(|err| {
             SpawnError::other(format!("cannot open log file {}: {err}", request.log_path.display()))
         })?;
-        let stderr_log = log.try_clone().map_err(|err| to_spawn_error(command, &err))?;
+        let (pipe, stdout) = open_stdout(command, &log).map_err(|err| to_spawn_error(command, &err))?;
 
         // The child also holds the lock until its exec. Failing to take it matters only if the agent is killed during
         // this spawn.
@@ -214,8 +209,8 @@ impl SpawnerThread {
             .env(env_marker::ENV_VAR, &request.token)
             .current_dir(&command.cwd)
             .stdin(Stdio::null())
-            .stdout(log)
-            .stderr(stderr_log)
+            .stdout(stdout)
+            .stderr(log)
             .process_group(0);
 
         let child = match user {
@@ -224,8 +219,18 @@ impl SpawnerThread {
             Some(user) => spawn_unblocked(process.gid(user.gid).uid(user.uid)),
             None => spawn_unblocked(&mut process),
         };
-        child.and_then(into_pidfd).map_err(|err| to_spawn_error(command, &err))
+        let (id, fd) = child.and_then(into_pidfd).map_err(|err| to_spawn_error(command, &err))?;
+        Ok(SpawnedProcess { id, fd, pipe })
     }
+}
+
+/// Returns the supervisor's end of the child's standard output, if it has one, and the child's end.
+fn open_stdout(command: &ChildCommand, log: &File) -> io::Result<(Option<File>, OwnedFd)> {
+    if command.hold_line.is_none() {
+        return Ok((None, log.try_clone()?.into()));
+    }
+    let (pipe, child_end) = hold::create_pipe()?;
+    Ok((Some(pipe), child_end))
 }
 
 fn spawn_unblocked(process: &mut std::process::Command) -> io::Result<std::process::Child> {
@@ -268,11 +273,11 @@ fn spawn_with_bind_capability(
 
 /// Replaces the `Child` with a pidfd. The pid cannot be reused in between, because the process is not reaped until the
 /// pidfd reports its exit.
-fn into_pidfd(mut child: std::process::Child) -> io::Result<SpawnedProcess> {
+fn into_pidfd(mut child: std::process::Child) -> io::Result<(PidWithStartTime, OwnedFd)> {
     let pid = child.id().cast_signed();
     let opened = process::open_pidfd(pid).and_then(|fd| Ok((fd, stat(pid.unsigned_abs())?.starttime)));
     match opened {
-        Ok((fd, start_time)) => Ok(SpawnedProcess { id: PidWithStartTime { pid, start_time }, fd }),
+        Ok((fd, start_time)) => Ok((PidWithStartTime { pid, start_time }, fd)),
         Err(err) => {
             // The agent may be out of descriptors. Kill a process that cannot be watched, so that it does not run
             // alongside its replacement.

@@ -3,6 +3,7 @@
 use forest_basics::binary::Sha256;
 use forest_basics::engine_exit::LastEngineExit;
 
+use super::hold::HoldState;
 use super::log::RetainedRunLog;
 use super::spawn::SpawnError;
 
@@ -17,8 +18,10 @@ pub struct ChildProcessStatus {
     pub last_exit: Option<LastEngineExit>,
     /// The most recent exit that was neither requested nor announced.
     pub last_crash: Option<LastEngineExit>,
-    /// Pid of the most recent one-off command that has exited (see [`super::ChildProcessControlRequest::RunOnce`]).
-    pub last_one_off_pid: Option<u32>,
+    /// Pid of the process that exited last, if it had been released.
+    pub last_released_pid: Option<u32>,
+    /// The state of the running process's hold, if it was started with one.
+    pub hold: Option<HoldState>,
     /// Whether the child process exited too often in a short time and is being restarted slowly. Cleared by a long
     /// healthy run.
     pub crash_loop: bool,
@@ -26,7 +29,7 @@ pub struct ChildProcessStatus {
     pub ignores_sigterm: bool,
     /// Error of the last failed start of the child process, or `None` once a start succeeds.
     pub spawn_error: Option<SpawnError>,
-    /// Whether the running process was started by a previous agent.
+    /// Whether the running process was started by a previous agent, and has not been released by this one.
     pub adopted: bool,
     /// The [digest](super::ChildCommand::digest) of the command that started the running process. It is unknown for an
     /// adopted process whose pid record was lost.

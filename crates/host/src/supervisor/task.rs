@@ -4,12 +4,17 @@
 //! Work that may block (writing records, reading `/proc`, killing leftovers) runs on a blocking thread, and the task
 //! handles nothing else until that work is done. Events queue up in the meantime, so none is lost.
 
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 
 use forest_basics::engine_exit::LastEngineExit;
 use forest_basics::platform::proc::boot_id;
 use forest_basics::redact::Redactor;
 use forest_basics::time::rfc3339;
+use forest_shared_file::{Clock, SystemClock};
 use futures::future::OptionFuture;
 use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -17,9 +22,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::adopt::{self, AgentTaggedProcess};
 use super::command::ChildCommand;
+use super::hold::{self, HoldState, OutputHold};
 use super::limits::SupervisorLimits;
 use super::log::{ChildProcessLogSummary, LogTailerHandle};
-use super::pid_records::{ChildPidFileEntry, PidRecordStore};
+use super::pid_records::{ChildPidFileEntry, PidRecordStore, PidWithStartTime};
 use super::process::{ChildProcess, ProcessExit};
 use super::request::{ChildProcessControlRequest, SupervisorMessage};
 use super::spawn::{PreStartHook, ProcessSpawner, SpawnError, SpawnRequest, SpawnedProcess};
@@ -55,8 +61,7 @@ struct RunningChild {
     token: String,
     command_digest: Option<String>,
     adopted: bool,
-    /// Whether the child process runs a one-off command, which is not restarted when it exits.
-    is_one_off: bool,
+    hold: Option<OutputHold>,
 }
 
 /// A spawn request that has no response yet.
@@ -64,7 +69,6 @@ struct PendingSpawn {
     result: SpawnResultReceiver,
     token: String,
     command_digest: String,
-    is_one_off: bool,
 }
 
 pub(super) struct SupervisorTask {
@@ -72,8 +76,6 @@ pub(super) struct SupervisorTask {
     started_at: Instant,
     state: SupervisorState,
     command: Option<ChildCommand>,
-    /// Command to run once, instead of the regular one, at the child process's next start.
-    one_off_command: Option<ChildCommand>,
     running: Option<RunningChild>,
     pending: Option<PendingSpawn>,
     /// The parts of the status that describe earlier processes. The others are derived when it is published.
@@ -89,7 +91,6 @@ impl SupervisorTask {
             started_at: Instant::now(),
             state: SupervisorState::default(),
             command: None,
-            one_off_command: None,
             running: None,
             pending: None,
             history: ChildProcessStatus::default(),
@@ -112,18 +113,28 @@ impl SupervisorTask {
 
             let deadline = self.state.deadline(&self.deps.limits);
             let timer = OptionFuture::from(deadline.map(|deadline| sleep_until(self.started_at + deadline)));
-            let exit = OptionFuture::from(self.running.as_ref().map(|child| child.process.wait_for_exit()));
+            let (process, hold) =
+                self.running.as_mut().map(|child| (&child.process, &mut child.hold)).unzip();
+            let exit = OptionFuture::from(process.map(ChildProcess::wait_for_exit));
+            let hold_line = self.command.as_ref().and_then(|command| command.hold_line);
+            let hold = hold.and_then(Option::as_mut).zip(hold_line);
+            let held = OptionFuture::from(hold.map(|(hold, line)| hold.approach(line)));
             let spawn = OptionFuture::from(self.pending.as_mut().map(|pending| &mut pending.result));
             // Every arm is cancel-safe: it waits for a condition that stays true or a message that stays queued.
             tokio::select! {
                 message = inbox.recv() => match message {
-                    Some(SupervisorMessage::SetDesired(desired)) => self.set_desired(desired),
-                    Some(SupervisorMessage::Event(event)) => self.handle_event(event),
+                    Some(SupervisorMessage::SetDesired(desired)) => self.set_desired(desired).await,
+                    Some(SupervisorMessage::Event(event)) => {
+                        self.handle_event(event);
+                        // Health is reported regularly, so this replaces a drainer that has been killed.
+                        self.ensure_drainer().await;
+                    }
                     Some(SupervisorMessage::Shutdown(done_tx)) => self.begin_shutdown(done_tx),
                     Some(SupervisorMessage::Detach(done_tx)) => break Some(done_tx),
                     None => break None,
                 },
                 Some(exit) = exit => self.handle_exit(exit).await,
+                Some(()) = held => {}
                 Some(reply) = spawn => {
                     let reply = reply.map_err(|_| SpawnError::other("the process spawner thread has exited"));
                     self.handle_spawn_result(reply.flatten()).await;
@@ -164,42 +175,51 @@ impl SupervisorTask {
             return;
         };
 
-        match ChildProcess::new(id, fd) {
-            Ok(process) => {
+        let pipe = match hold::open_pipe_of(id.pid.unsigned_abs()) {
+            // The process has just exited.
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
+            result => result,
+        };
+        match pipe.and_then(|pipe| self.watch(id, fd, pipe)) {
+            Ok((process, hold)) => {
                 tracing::info!(child = self.deps.name, pid = process.pid(), "adopted running child process");
-                self.running =
-                    Some(RunningChild { process, token, command_digest, adopted: true, is_one_off: false });
+                self.running = Some(RunningChild { process, token, command_digest, adopted: true, hold });
                 self.handle_event(SupervisorEvent::Adopted);
+                self.ensure_drainer().await;
             }
             Err(err) => self.kill_unwatchable(token, &err).await,
         }
     }
 
-    fn set_desired(&mut self, desired: ChildProcessControlRequest) {
+    fn watch(
+        &self,
+        id: PidWithStartTime,
+        fd: OwnedFd,
+        pipe: Option<File>,
+    ) -> io::Result<(ChildProcess, Option<OutputHold>)> {
+        let hold = pipe.map(|pipe| OutputHold::new(pipe, &self.deps.log_path)).transpose()?;
+        Ok((ChildProcess::new(id, fd)?, hold))
+    }
+
+    async fn set_desired(&mut self, desired: ChildProcessControlRequest) {
         if self.shutdown_tx.is_some() {
             return;
         }
 
-        if let ChildProcessControlRequest::Run(command)
-        | ChildProcessControlRequest::RunOnce { command, .. } = &desired
-        {
-            self.deps.redactor.add_secrets(command.operator_env.iter().map(|(_, value)| value));
-        }
-
         match desired {
             ChildProcessControlRequest::Run(command) => {
+                self.deps.redactor.add_secrets(command.operator_env.iter().map(|(_, value)| value));
                 self.command = Some(command);
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
             }
             ChildProcessControlRequest::Stop { reason } => {
-                self.one_off_command = None;
                 self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Stop(reason)));
             }
-            ChildProcessControlRequest::RunOnce { replace_pid, command, .. }
-                if self.is_running_pid(replace_pid) =>
-            {
-                self.one_off_command = Some(command);
-                self.handle_event(SupervisorEvent::Replace);
+            ChildProcessControlRequest::Release { pid, expires_at, .. } if self.is_running_pid(pid) => {
+                self.release(expires_at);
+                // The agent must know before the child's work shows.
+                self.publish(&self.deps.log.state().borrow());
+                self.ensure_drainer().await;
             }
             ChildProcessControlRequest::Replace { pid } if self.is_running_pid(pid) => {
                 self.handle_event(SupervisorEvent::Replace);
@@ -209,6 +229,27 @@ impl SupervisorTask {
             }
             // The request names a process that is no longer running.
             _ => {}
+        }
+    }
+
+    fn release(&mut self, expires_at: Option<Duration>) {
+        let Some(RunningChild { hold: Some(hold), adopted, .. }) = &mut self.running else { return };
+        if hold.state() != HoldState::Held || expires_at.is_some_and(|time| SystemClock.boottime() >= time) {
+            return;
+        }
+
+        match hold.release() {
+            Ok(()) => *adopted = false,
+            Err(err) => tracing::warn!(child = self.deps.name, %err, "failed to release child process"),
+        }
+        self.deps.log.expect_output();
+    }
+
+    async fn ensure_drainer(&self) {
+        if let Some(RunningChild { hold: Some(hold), .. }) = &self.running
+            && let Err(err) = hold.ensure_drainer().await
+        {
+            tracing::warn!(child = self.deps.name, %err, "failed to start the copy of the child's output to its log");
         }
     }
 
@@ -225,11 +266,11 @@ impl SupervisorTask {
     }
 
     async fn handle_spawn_result(&mut self, result: Result<SpawnedProcess, SpawnError>) {
-        let Some(PendingSpawn { token, command_digest, is_one_off, .. }) = self.pending.take() else {
+        let Some(PendingSpawn { token, command_digest, .. }) = self.pending.take() else {
             return;
         };
 
-        let SpawnedProcess { id, fd } = match result {
+        let SpawnedProcess { id, fd, pipe } = match result {
             Ok(spawned) => spawned,
             Err(err) => {
                 tracing::warn!(child = self.deps.name, %err, "failed to start child process");
@@ -239,8 +280,8 @@ impl SupervisorTask {
             }
         };
 
-        match ChildProcess::new(id, fd) {
-            Ok(process) => {
+        match self.watch(id, fd, pipe) {
+            Ok((process, hold)) => {
                 tracing::info!(child = self.deps.name, pid = process.pid(), "child process started");
                 self.history.spawn_error = None;
                 self.running = Some(RunningChild {
@@ -248,7 +289,7 @@ impl SupervisorTask {
                     token,
                     command_digest: Some(command_digest),
                     adopted: false,
-                    is_one_off,
+                    hold,
                 });
                 self.handle_event(SupervisorEvent::Spawned);
             }
@@ -260,7 +301,7 @@ impl SupervisorTask {
     }
 
     /// Kills a process that cannot be watched, because the supervisor would not notice its exit.
-    async fn kill_unwatchable(&mut self, token: String, err: &std::io::Error) {
+    async fn kill_unwatchable(&mut self, token: String, err: &io::Error) {
         let message = format!("failed to monitor the child process: {err}");
         tracing::warn!(child = self.deps.name, message);
         self.history.spawn_error = Some(SpawnError::other(message));
@@ -270,8 +311,7 @@ impl SupervisorTask {
     }
 
     async fn handle_exit(&mut self, exit: ProcessExit) {
-        let Some(RunningChild { process, token, command_digest, is_one_off, .. }) = self.running.take()
-        else {
+        let Some(RunningChild { process, token, command_digest, hold, .. }) = self.running.take() else {
             return;
         };
 
@@ -298,20 +338,21 @@ impl SupervisorTask {
         .await;
         self.save_record(None).await;
 
+        let was_released = hold.as_ref().is_some_and(|hold| hold.state() == HoldState::Released);
+        if let Some(hold) = hold {
+            hold.finish().await;
+        }
         self.deps.log.drain_after_exit().await;
         self.history.exit_log_tail = self.deps.log.state().borrow().tail.clone();
         self.history.last_exit = Some(exited_now(exit));
-        if is_one_off {
-            self.history.last_one_off_pid = Some(pid);
-        }
+        self.history.last_released_pid = if was_released { Some(pid) } else { None };
 
-        let next_digest = self.one_off_command.as_ref().or(self.command.as_ref()).map(ChildCommand::digest);
-        let planned = self.one_off_command.is_some();
+        let next_digest = self.command.as_ref().map(ChildCommand::digest);
         let is_same_command = next_digest.is_none() || next_digest == command_digest;
-        self.handle_event(if is_same_command {
+        self.handle_event(if is_same_command && !was_released {
             SupervisorEvent::Exited
         } else {
-            SupervisorEvent::ExitedForNewCommand { planned }
+            SupervisorEvent::ExitedForNewCommand
         });
     }
 
@@ -348,8 +389,7 @@ impl SupervisorTask {
     }
 
     fn spawn(&mut self) {
-        let is_one_off = self.one_off_command.is_some();
-        let Some(command) = self.one_off_command.take().or_else(|| self.command.clone()) else {
+        let Some(command) = self.command.clone() else {
             self.handle_event(SupervisorEvent::NoCommand);
             return;
         };
@@ -359,7 +399,6 @@ impl SupervisorTask {
         self.pending = Some(PendingSpawn {
             token: token.clone(),
             command_digest: command.digest(),
-            is_one_off,
             result: self.deps.spawner.request_spawn(SpawnRequest {
                 name: self.deps.name.clone(),
                 command,
@@ -394,6 +433,7 @@ impl SupervisorTask {
             ignores_sigterm: self.state.ignores_sigterm,
             adopted: running.is_some_and(|running| running.adopted),
             command_digest: running.and_then(|running| running.command_digest.as_ref()?.parse().ok()),
+            hold: running.and_then(|running| running.hold.as_ref()).map(OutputHold::state),
             log_tail: log.tail.clone(),
             run_log: log.run_log.clone(),
             log_flood: log.is_flooding,

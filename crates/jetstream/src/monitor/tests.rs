@@ -62,7 +62,6 @@ async fn only_responses_that_list_streams_or_consumers_may_be_large() {
     let addr = listener.local_addr().unwrap();
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(body)).into_future());
     let monitor = MonitoringClient::new(Duration::from_secs(60)).unwrap();
-    monitor.jsz_with_raft_groups(addr).await.unwrap();
     monitor.streams_with_config(addr).await.unwrap();
     monitor.healthz_details(addr).await.unwrap();
     let err = monitor.jsz(addr).await.unwrap_err();

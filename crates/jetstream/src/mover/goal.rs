@@ -16,7 +16,8 @@ pub struct ReplicaGoal {
     /// The node that gets the replica of an avoided server. This needs the system account, and 2.15 for an interest
     /// stream. By default, the meta leader chooses.
     pub destination: Option<String>,
-    /// The node that leads the stream. It must have a replica already, unless the stream ends with only one.
+    /// The node that leads the stream. It must have a replica already, unless the stream ends with only one,
+    /// or has its exact count in a forest of at most five nodes.
     pub leader: Option<String>,
     /// The nodes that lead consumers, by consumer name. Each must have a replica of the stream. A consumer that has
     /// no replica on its node moves there.

@@ -32,7 +32,6 @@ use crate::system;
 pub use claim::wait_for_departed_mover;
 pub use goal::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
 pub use plan::needs_resizing;
-pub use request::release_placement;
 use request::{MoveRequest, MoveRequestSender};
 use tracker::StreamMoveTracker;
 
@@ -265,8 +264,7 @@ impl ReplicaMover {
             preparation = self.choose_meta_leader().await;
         }
 
-        let sender =
-            MoveRequestSender::new(&self.nats, self.options.system.as_ref(), &*self.observer, &self.leaders);
+        let sender = MoveRequestSender::new(&self.nats, self.options.system.as_ref(), &self.leaders);
         let deadline = Instant::now() + ROUND_TIMEOUT;
         let mut jobs = Vec::new();
         for (name, request) in requests {

@@ -19,7 +19,6 @@ use crate::client::NatsClient;
 use crate::error::{NatsApiErrorKind, NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use crate::hedge::hedge_request;
 use crate::leadership::{GroupName, LeaderMover};
-use crate::observer::ClusterObserver;
 use crate::source_position::SourcePinOutcome;
 use crate::system::peer_id;
 
@@ -124,26 +123,12 @@ impl fmt::Display for MoveRequest {
     }
 }
 
-/// Removes the placement of `stream`, which was needed only to create it on a certain node. The stream stays there.
-///
-/// # Errors
-/// Fails if a request is refused or times out.
-pub async fn release_placement(nats: &NatsClient, stream: &str) -> NatsResult<()> {
-    let mut config = hedge_request(|| nats.stream_info(stream)).await?.config;
-    if config.placement.take().is_some() {
-        nats.send_stream_config(stream, &config).await?;
-    }
-    Ok(())
-}
-
 /// Sends the requests of one round.
 pub(super) struct MoveRequestSender<'a> {
     nats: &'a NatsClient,
     system: Option<&'a NatsClient>,
-    observer: &'a dyn ClusterObserver,
     leaders: &'a LeaderMover,
-    /// The results of the two requests that all streams share.
-    readiness: OnceCell<NatsResult<()>>,
+    /// The result of the request that all streams share.
     server_evacuation: OnceCell<NatsResult<()>>,
 }
 
@@ -151,17 +136,9 @@ impl<'a> MoveRequestSender<'a> {
     pub(super) fn new(
         nats: &'a NatsClient,
         system: Option<&'a NatsClient>,
-        observer: &'a dyn ClusterObserver,
         leaders: &'a LeaderMover,
     ) -> Self {
-        Self {
-            nats,
-            system,
-            observer,
-            leaders,
-            readiness: OnceCell::new(),
-            server_evacuation: OnceCell::new(),
-        }
+        Self { nats, system, leaders, server_evacuation: OnceCell::new() }
     }
 
     /// Sends `request`, which was planned from `stream`. A count that has changed since then is left alone, because an
@@ -261,10 +238,6 @@ impl<'a> MoveRequestSender<'a> {
         dropping: &[String],
     ) -> NatsResult<()> {
         let group = &stream.replication;
-        if setting.count > group.configured.count {
-            self.readiness.get_or_init(|| self.observer.check_ready_for_replicas()).await.clone()?;
-        }
-
         let mut info = hedge_request(|| self.nats.stream_info(&stream.name)).await?;
         // A scale-down keeps whichever replica leads.
         let has_same_leader = info.cluster.is_none_or(|cluster| Some(cluster.leader) == group.leader);

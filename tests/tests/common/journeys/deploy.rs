@@ -14,7 +14,7 @@ use forest_tests::nimsforest::{NimsforestLoadPublisher, payments_in_soil, shop};
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::{sleep_poll_intervals, wait_for_value, wait_until};
 use forest_tests::webhook::{SECRET_PATH, WebhookReceiver};
-use forest_tests::{http, nats, nimsforest};
+use forest_tests::{http, nimsforest};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 
@@ -297,11 +297,7 @@ pub(super) fn backup_brings_the_application_back(journey: &mut Journey) {
     fs::rename(&cache, &kept_cache).unwrap();
     let error = forest.run(&restore).json()["error"].take();
     assert!(next_step(&error).contains("--forest-binary"), "{error}");
-    let binaries = format!(
-        "--forest-binary {} --standby-binary {}",
-        nimsforest::binary().display(),
-        nats::oldest_supported().display()
-    );
+    let binaries = format!("--forest-binary {}", nimsforest::binary().display());
     if is_local {
         fs::rename(&kept_cache, &cache).unwrap();
     }

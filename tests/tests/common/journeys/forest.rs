@@ -106,16 +106,28 @@ impl JourneyForest {
         };
         let plant = format!("plant {target} --name grove --timeout 5m");
         if self.runs_nimsforest {
-            self.run_ok(&format!(
-                "{plant} --forest-binary {} --standby-binary {} --env FAKE_NIMSFOREST_NATS_SERVER --env ANTHROPIC_API_KEY",
-                nimsforest::binary().display(),
-                nats::oldest_supported().display()
-            ));
+            self.plant_nimsforest(&plant, nodes);
         } else {
             let planted = self.run_ok(&format!("{plant} --engine-binary {}", self.local().engine.display()));
             self.assert_first_stream_is_placed(&planted);
             self.apply("").assert_exit_code(0);
         }
+    }
+
+    /// Three nodes are planted without a nats-server. A later command that needs one finds it in `PATH`.
+    fn plant_nimsforest(&self, plant: &str, nodes: usize) {
+        let plant = format!(
+            "{plant} --forest-binary {} --env FAKE_NIMSFOREST_NATS_SERVER --env ANTHROPIC_API_KEY",
+            nimsforest::binary().display()
+        );
+        if nodes < 3 || self.previous_programs.is_some() {
+            self.run_ok(&format!("{plant} --standby-binary {}", nats::oldest_supported().display()));
+            return;
+        }
+
+        self.run_ok(&plant);
+        fs::create_dir_all(self.home().join("bin")).unwrap();
+        std::os::unix::fs::symlink(nats::oldest_supported(), self.home().join("bin/nats-server")).unwrap();
     }
 
     /// Asserts that the forest that was just `planted` does not refuse a stream with the default number of replicas.
@@ -457,6 +469,13 @@ impl JourneyForest {
         let result = work();
         processes.iter().for_each(|(pid, _)| process::signal(*pid, Signal::CONT));
         result
+    }
+
+    /// Runs a shell command on the ssh machine of `node`, and returns its output.
+    #[track_caller]
+    pub(super) fn run_on(&self, node: &JourneyNode, line: &str) -> String {
+        let JourneyHosts::Ssh(machines) = &self.hosts else { panic!("the forest has no ssh machines") };
+        machines.run(self.machine_of(node), line).assert_exit_code(0).stdout
     }
 
     /// Kills all processes of `node`. A machine in the cloud never returns.

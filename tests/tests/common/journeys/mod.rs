@@ -34,6 +34,7 @@ mod scale;
 mod setups;
 mod standbys;
 mod sweep;
+mod takeovers;
 mod team;
 mod traffic;
 mod tunnel;
@@ -225,8 +226,17 @@ journeys! {
     Slow nimsforest_standbys on cloud_nimsforest {
         standbys::rolling_restarts_refuse_no_webhook(3),
         standbys::new_agents_refuse_no_webhook(3),
-        standbys::new_standby_servers_refuse_no_webhook_and_leave_nimsforest_running(3),
+        standbys::new_nats_server_refuses_no_webhook_and_restarts_no_nimsforest(3),
         standbys::deaths_of_a_standby_lose_no_webhook(3),
+    }
+
+    Slow nimsforest_takeovers on ssh_nimsforest {
+        takeovers::nodes_have_no_nats_server(3),
+        takeovers::switchover_restarts_only_the_server_that_nimsforest_leaves(3),
+        takeovers::deaths_of_the_active_node_cost_no_event_and_no_replica(3),
+        takeovers::second_loss_keeps_the_waiting_events(3),
+        takeovers::nimsforest_without_its_agent_never_works_beside_another(3),
+        takeovers::first_user_brings_a_nats_server(3),
     }
 
     Slow nimsforest_queue on cloud_nimsforest {

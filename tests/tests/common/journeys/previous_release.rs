@@ -4,6 +4,7 @@
 //! Later steps need what earlier ones have left in the operator's home directory, so `FOREST_STEP` cannot select them.
 
 use std::fs;
+use std::ops::Range;
 
 use forest_basics::binary::Sha256;
 use forest_core::nats::quirks::must_advertise_to_old_leaf_nodes;
@@ -23,6 +24,7 @@ use super::agreement::{Journey, doctor_findings};
 use super::deploy::{engine_pids, wait_until_in_soil};
 use super::external::{pay_during, read_log};
 use super::forest::{JourneyForest, OPERATOR_HOST};
+use super::takeovers::{assert_each_runs_once, queue_slow_payments};
 use super::tunnel::assert_routes_are_encrypted;
 use super::webhooks::{addresses, assert_every_webhook_runs_once};
 
@@ -43,6 +45,8 @@ const WEBHOOKS_PER_SECOND: u32 = 10;
 /// The payments that are parked at the time of the backup, and of the upgrade.
 const BACKED_UP_PAYMENTS: [u64; 3] = [1, 2, 3];
 const UPGRADED_PAYMENTS: [u64; 3] = [4, 5, 6];
+/// The payments that wait when the upgrade begins.
+const SLOW_PAYMENTS: Range<u64> = 200_000..201_500;
 /// Precedes the subject of an event that the previous release has parked.
 const PARKED_PREFIX: &str = "_FOREST_AGENT.parked.exits.";
 
@@ -103,8 +107,10 @@ fn wait_until_nothing_is_parked(forest: &JourneyForest) {
 
 /// Follows the upgrade guide. The check after this step finds out whether the probe's traffic has survived.
 pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
+    let mut backlog = Vec::new();
     if journey.forest.runs_nimsforest {
         park(&journey.forest, &UPGRADED_PAYMENTS);
+        backlog = queue_slow_payments(&journey.forest, &journey.forest.nodes()[0], SLOW_PAYMENTS);
     }
     journey.forest.previous_programs = None;
     let forest = &journey.forest;
@@ -118,6 +124,7 @@ pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
     });
 
     if forest.runs_nimsforest {
+        assert_each_runs_once(forest, &backlog);
         assert_routes_are_encrypted(forest);
         replay(forest, &UPGRADED_PAYMENTS);
     }
@@ -134,11 +141,11 @@ pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
         ingress_starts_before.iter().map(|count| count + usize::from(restarts)).collect();
     assert_eq!(count_ingress_starts(forest), expected_starts, "the starts of the ingress servers");
 
-    // A restart of NimsForest also replaces the standby server of the node to which it moves.
-    let allowed = if forest.runs_nimsforest { 2 } else { 0 };
+    // A held NimsForest replaces each standby's nats-server.
+    let expected = if forest.runs_nimsforest { 3 } else { 0 };
     let engines = engine_pids(forest);
     let replaced = engines.iter().zip(&engines_before).filter(|(now, before)| now != before).count();
-    assert!(replaced <= allowed, "the engines have changed from {engines_before:?} to {engines:?}");
+    assert_eq!(replaced, expected, "the engines have changed from {engines_before:?} to {engines:?}");
 }
 
 pub(super) fn parked_events_of_the_old_backup_finish(journey: &mut Journey) {

@@ -16,8 +16,7 @@ use serde_json::json;
 
 use super::agreement::Journey;
 use super::commands::upgrade_the_agent;
-use super::deploy::wait_until_in_soil;
-use super::external::node_with_role;
+use super::deploy::{engine_pids, wait_until_in_soil};
 use super::forest::{JourneyForest, JourneyNode};
 use super::webhooks::{DeployedShop, addresses, assert_every_webhook_runs_once};
 
@@ -45,11 +44,10 @@ pub(super) fn new_agents_refuse_no_webhook(journey: &mut Journey) {
     assert_every_webhook_runs_once(&journey.forest, sender);
 }
 
-pub(super) fn new_standby_servers_refuse_no_webhook_and_leave_nimsforest_running(journey: &mut Journey) {
+pub(super) fn new_nats_server_refuses_no_webhook_and_restarts_no_nimsforest(journey: &mut Journey) {
     let forest = &journey.forest;
     let sender = start_webhooks(forest);
-    let nimsforest_pid = || forest.health(&node_with_role(forest, "active"))["engine"]["pid"].clone();
-    let pid_before = nimsforest_pid();
+    let pids_before = engine_pids(forest);
 
     downgrade_the_standby_servers(forest);
 
@@ -61,9 +59,7 @@ pub(super) fn new_standby_servers_refuse_no_webhook_and_leave_nimsforest_running
     upgrade(nats::OLDEST_SUPPORTED_VERSION).assert_exit_code(0);
 
     assert_standby_binary(forest, &nats::oldest_supported());
-    let standby = forest.health(&node_with_role(forest, "standby"));
-    assert_eq!(standby["engine"]["version"], nats::OLDEST_SUPPORTED_VERSION);
-    assert_eq!(nimsforest_pid(), pid_before);
+    assert_eq!(engine_pids(forest), pids_before);
     assert_every_webhook_runs_once(forest, sender);
 }
 

@@ -10,6 +10,7 @@ use forest_core::streams::{AssignedStreams, StreamInventory, StreamServerRespons
 use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsServerRequestError;
+use forest_jetstream::meta_leader::MetaLeaderClient;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::mover::{ReplicaMover, ReplicaMoverOptions};
 use forest_jetstream::observer::ClusterObserver;
@@ -59,7 +60,7 @@ impl PlainCluster {
                 .await;
         let elect = || async {
             let group = system::fetch_meta_group(&system, WAIT_TIMEOUT).await?;
-            system.transfer_meta_leadership("n1").await?;
+            MetaLeaderClient::Login(system.clone()).transfer_to("n1", WAIT_TIMEOUT).await?;
             let is_ready = group.is_some_and(|group| {
                 group.leader == "n1" && NODES.iter().all(|node| group.has_current_member(node))
             });

@@ -6,8 +6,7 @@ use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
 use serde_json::json;
 
 use super::failover::{
-    leader_host, other_hosts, run_ok, start_publisher, start_three_nodes, wait_for_more_acks,
-    wait_until_leading, wait_until_replicated,
+    other_hosts, run_ok, start_publisher, start_three_nodes, wait_for_more_acks, wait_until_leading,
 };
 
 #[test]
@@ -17,7 +16,7 @@ fn leaders_of_the_output_streams_follow_nimsforest() {
     let active = start_three_nodes(&mut forest, NimsforestFixture::start_node);
 
     leaders_return_after_an_election_and_waiting_payments_are_delivered(&forest, active);
-    standby_hands_over_to_another_if_the_active_node_has_no_replica(&mut forest);
+    fourth_node_gets_their_replicas_when_it_takes_over(&mut forest);
 }
 
 fn elect(client: &BlockingJetStreamTestClient, stream: &str, node: &str) {
@@ -38,25 +37,19 @@ fn leaders_return_after_an_election_and_waiting_payments_are_delivered(
     }
 }
 
-fn standby_hands_over_to_another_if_the_active_node_has_no_replica(forest: &mut NimsforestFixture) {
+fn fourth_node_gets_their_replicas_when_it_takes_over(forest: &mut NimsforestFixture) {
     let active = 4;
     forest.start_node();
     forest.wait_until_healthy(4);
-    run_ok(forest, active, &["promote"]);
     let publisher = start_publisher(forest, active);
-    let client = forest.client(active);
-    let count_moves = |forest: &NimsforestFixture| {
-        forest.nodes[active - 1].log().matches("moved the leader of HUMUS").count()
-    };
 
-    run_ok(forest, leader_host(forest, &client, HUMUS), &["restart"]);
-    assert_eq!(count_moves(forest), 1);
+    run_ok(forest, active, &["promote"]);
 
-    wait_until_replicated(forest, active);
-    let leader = leader_host(forest, &client, HUMUS);
-    assert_eq!(forest.nodes[leader - 1].stop(), Some(0));
-    assert_eq!(count_moves(forest), 2);
-
+    wait_until_leading(forest, active);
+    for stream in [HUMUS, SOIL] {
+        let info = forest.client(active).request(&format!("STREAM.INFO.{stream}"), &json!({}));
+        assert_eq!(info["config"]["num_replicas"], 3, "{stream}");
+    }
     wait_for_more_acks(&publisher);
     forest.assert_no_messages_lost(active, &publisher.stop());
 }

@@ -1,5 +1,5 @@
-//! Tests the JetStream and leader lease operations used for NimsForest against three real nats-servers of the version
-//! that the standby server uses.
+//! Tests the JetStream and leader lease operations used for NimsForest against three real nats-servers of the minor
+//! version that it embeds.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,7 +16,8 @@ use forest_host::supervisor::ChildCommand;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsRequestErrorCause};
 use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
-use forest_jetstream::monitor::check_all_caught_up;
+use forest_jetstream::meta_leader::{MetaLeaderClient, mark_offline};
+use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::sequence_gap::close_gap;
 use forest_shared_file::{Clock, SystemClock};
 use forest_tests::child_guard::ChildGuard;
@@ -119,13 +120,6 @@ async fn wait_for_streams(
         (condition(&observed) && observed.streams.len() == NIMSFOREST_STREAMS.len()).then_some(observed)
     })
     .await
-}
-
-/// Sends one plain update, because these tests are about what the servers do with it.
-async fn scale_river(api: &NatsClient, count: usize) -> Option<()> {
-    let mut config = api.stream_info(RIVER).await.ok()?.config;
-    config.num_replicas = count;
-    api.jetstream_request(&format!("STREAM.UPDATE.{RIVER}"), &json!(config)).await.ok().map(drop)
 }
 
 fn is_fully_replicated(stream: &StreamStatus) -> bool {
@@ -281,35 +275,32 @@ async fn leader_election_lease_in_jetstream_has_one_winner_and_survives_stream_l
 
 #[tokio::test]
 #[ignore = "slow: make test-slow"]
-async fn restarted_nats_server_has_dropped_replicas_removed_in_its_absence_once_it_is_caught_up() {
+async fn meta_leader_takes_requests_on_a_route_and_gains_no_member() {
     let mut cluster = TestCluster::start().await;
-    let api = cluster.client(1).await;
-    let replicated = wait_for_streams(&api, "all streams are fully replicated", |observed| {
-        observed.streams.iter().all(is_fully_replicated)
+    let routes = Vec::from_iter(cluster.ips.iter().map(|ip| SocketAddr::new(*ip, 6222)));
+    let fetch_group =
+        async |n: usize| MetaLeaderClient::Route(routes[n]).fetch_group(Duration::from_secs(1)).await;
+
+    let group = until("n1 leads", async || {
+        for route in &routes[1..] {
+            let _ = MetaLeaderClient::Route(*route).transfer_to("n1", Duration::from_secs(1)).await;
+        }
+        fetch_group(0).await.unwrap()
     })
     .await;
-    assert!(replicated.stream(RIVER).is_some());
-    let info = api.jetstream_request(&format!("STREAM.INFO.{RIVER}"), &Value::Null).await.unwrap();
-    let replica_dir =
-        info["cluster"]["raft_group"].as_str().expect("the stream info should name a Raft group").to_owned();
-    let replica_dir = cluster.dir.path().join("store3/jetstream/$SYS/_js_").join(replica_dir);
-    assert!(replica_dir.is_dir(), "{}", replica_dir.display());
+    assert_eq!((group.leader.as_str(), group.members.len()), ("n1", 3));
+    assert_eq!(fetch_group(1).await.unwrap(), None);
 
     cluster.servers[2].signal(Signal::KILL);
     cluster.servers[2].wait_for_exit().await;
-    // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
-    // one.
-    let is_offline = |stream: &StreamStatus| !stream.has_current_replica_on("n3");
-    wait_for_streams(&api, "n3 is no longer a current replica", |observed| {
-        observed.streams.iter().all(is_offline)
+    mark_offline(routes[0], "n3", WAIT_TIMEOUT).await.unwrap();
+
+    let monitor = MonitoringClient::new(WAIT_TIMEOUT).unwrap();
+    until("n3 counts as offline", async || {
+        let meta = monitor.jsz(SocketAddr::new(cluster.ips[0], 8222)).await.ok()?.meta_cluster?;
+        meta.replicas.into_iter().find(|peer| peer.name == "n3" && peer.offline)
     })
     .await;
-    lead_from_first_server(&api, RIVER).await;
-    until("RIVER is scaled down to one replica", async || scale_river(&api, 1).await).await;
-    cluster.servers[2] = start_server(&nats::oldest_supported(), cluster.dir.path(), 3);
-    let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
-    until("n3 has caught up", async || check_all_caught_up(address.clone()).await.ok()).await;
-    assert!(!replica_dir.exists(), "the stale Raft log still exists and would be reused by the new replica");
 }
 
 #[tokio::test]

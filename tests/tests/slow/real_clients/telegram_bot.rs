@@ -58,6 +58,8 @@ impl BotFixture {
         let services = ChatServices::start(&cloud);
 
         install_programs(&cli.path("bin"), &nats::oldest_supported());
+        // Three nodes need none.
+        fs::rename(cli.path("bin/nats-server"), cli.path("nats-server")).unwrap();
         symlink(nimsforest::binary(), cli.path("forest")).unwrap();
         symlink(test_file("../examples"), cli.path("examples")).unwrap();
         let roots = fs::read_to_string(&services.front.ca_file).unwrap() + &pebble.issuing_root;
@@ -215,7 +217,10 @@ fn readme_leads_to_a_telegram_bot_that_answers_every_chat() {
     }
 
     if selected.is_none() {
+        backup_restores(&bot);
         let nodes = bot.nodes();
+        assert!(nodes.iter().all(|node| node["health"]["binaries"]["standby"].is_null()));
+        fs::rename(bot.cli.path("nats-server"), bot.cli.path("bin/nats-server")).unwrap();
         bot.run(&format!("morpheus shrink nims {} {}", nodes[1]["node_id"], nodes[2]["node_id"]));
         kill_loses_no_chat_and_no_payment(&bot);
     }
@@ -252,6 +257,13 @@ fn unlisted_chat_costs_nothing_and_raises_no_alert(bot: &BotFixture) {
     // An alert needs a problem, and `doctor` fails for any.
     bot.run("morpheus doctor nims");
     assert_eq!(bot.services.state().alerts, [""; 0]);
+}
+
+fn backup_restores(bot: &BotFixture) {
+    bot.run("morpheus backup create nims; morpheus backup restore nims --from latest --overwrite");
+
+    bot.send_chat(300, "hello");
+    bot.wait_for_replies(&[300]);
 }
 
 fn kill_loses_no_chat_and_no_payment(bot: &BotFixture) {

@@ -22,8 +22,9 @@ fn release(machine: u8, server_version: &str) -> Vec<u8> {
     bytes[16] = 2; // The file is an executable.
     bytes[18] = machine;
 
-    let strings =
-        format!("NATS_CLUSTER_NODE_INFO\ndep\tgithub.com/nats-io/nats-server/v2\tv{server_version}\t");
+    let strings = format!(
+        "NATS_CLUSTER_NODE_INFO Starting embedded NATS server Embedded NATS server started\ndep\tgithub.com/nats-io/nats-server/v2\tv{server_version}\t"
+    );
     bytes.extend(strings.bytes());
     bytes
 }

@@ -49,7 +49,7 @@ fn clients_use_one_fixed_port_and_lose_no_messages_across_nimsforest_restarts() 
             wait_for_new_engine(&grove, engine);
             wait_for_more_acks(&publisher);
         }
-        // The running engine may still be the standby server that prepares the store.
+        // The running engine may still be held.
         grove.wait_until_healthy();
         // When the agent re-executes itself, the engine keeps running and the clients reconnect.
         let engine = grove.engine_pid();
@@ -80,8 +80,7 @@ fn client_port_conflict_is_reported_until_the_port_is_free() {
         assert_eq!(grove.stop(), Some(0));
         let other = std::net::TcpListener::bind(grove.client_address()).unwrap();
         grove.start();
-        // The standby server, which starts before NimsForest, needs the same port.
-        let check = grove.wait_for_reason("engine:process", "engine_port_taken");
+        let check = grove.wait_for_reason("nats:server", "engine_port_taken");
         assert!(check["output"].as_str().unwrap().contains("4222"), "{check:#}");
         drop(other);
         grove.wait_until_healthy();

@@ -112,7 +112,7 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     if skip_unless_fake() {
         return;
     }
-    // Only one instance of the application can run, and here every node runs NimsForest, so start only its server.
+    // Without the application, no stream makes NimsForest restart when the forest grows.
     let mut forest = NimsforestFixture::with_env(3, &[("FAKE_NIMSFOREST_FAULT", "server_only")]);
     let broken = forest.path("broken");
     make_witness_breakable(&mut forest, &broken);
@@ -159,7 +159,7 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     });
     assert_eq!(routes_created(&forest), routes);
 
-    // A witness that is down cannot relay its own peer-remove request, so an admin server relays it.
+    // A witness that is down cannot relay its own peer-remove request, so the agent sends it on a route.
     let engines = engine_pids(&forest);
     fs::write(&broken, "").unwrap();
     process::signal(find_process(&forest, "witness.conf").unwrap(), Signal::KILL);
@@ -177,11 +177,6 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     );
     forest.wait_until_healthy(3);
     assert_eq!(engine_pids(&forest)[..2], engines[..]);
-    let log = forest.nodes[0].log();
-    assert!(log.contains("through a temporary admin server"), "{log}");
-    wait_until("the admin server has stopped", || {
-        find_process(&forest, "admin-server.conf").is_none().then_some(())
-    });
     assert_eq!(find_process(&forest, "witness.conf"), None);
     let size = || forest.get_json(1, 8222, "/jsz")["meta_cluster"]["cluster_size"].clone();
     wait_for_value("the first server reports a meta group of three", size, |size| *size == 3);

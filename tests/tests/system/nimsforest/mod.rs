@@ -74,7 +74,7 @@ fn single_node_forest() -> NimsforestFixture {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn nimsforest_starts_once_its_standby_server_exists_and_is_probed_at_its_random_port() {
+fn nimsforest_starts_once_its_witness_has_a_binary_and_is_probed_at_its_random_port() {
     let mut forest = NimsforestFixture::new(1);
     forest.server = forest.path("bin/nats-server");
     let mut node = forest.next_node().prepare();
@@ -128,13 +128,26 @@ fn repeated_failures_are_reported_with_their_cause_until_nimsforest_recovers() {
         || grove.check("engine:process"),
         |check| check["output"].as_str().is_some_and(|output| output.contains("failed 3 times")),
     );
-    assert_eq!(
-        check["status"], "fail",
-        "the check should fail while only the standby server runs: {check:#}"
-    );
+    assert_eq!(check["status"], "fail", "the check should fail while NimsForest is held: {check:#}");
     assert_eq!(check["reason"], "engine_exited");
     assert!(check["output"].as_str().unwrap().contains("exited with code 7"), "{check:#}");
     grove.wait_until_healthy();
     assert_eq!(fs::read_to_string(&data_file).unwrap(), "data");
     assert_eq!(grove.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn nimsforest_that_ignores_its_hold_is_stopped() {
+    on_ipv6_host(|| {
+        let (grove, _ports) = start_nimsforest_node("unholdable");
+
+        grove.wait_for_reason("engine:process", "nimsforest_cannot_be_held");
+
+        wait_for_value(
+            "it has stopped",
+            || grove.health()["engine"]["pid"].take(),
+            serde_json::Value::is_null,
+        );
+    });
 }

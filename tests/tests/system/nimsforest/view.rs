@@ -23,6 +23,7 @@ fn nimsforest_recognizes_its_own_registry_entry_when_the_node_has_an_ipv4_addres
             "10.0.0.7".parse().unwrap(),
             own_ipv6().unwrap(),
             &[],
+            0,
         );
         fs::write(&registry, content).unwrap();
         let paths = NimsforestPaths {

@@ -42,7 +42,7 @@ fn plan_for(
         group,
         is_serving: true,
         needs_tombstone: true,
-        system_access: SystemAccountAccess::EveryNode,
+        can_run_witness: true,
     })
 }
 
@@ -237,6 +237,7 @@ impl ForestPropertyTestModel {
         };
         let plan = plan::plan_membership(&plan::MembershipPlanInputs {
             bootstrap_peer_overdue: false,
+            can_run_witness: true,
             local_node,
             nodes: &self.nodes,
             record: Some(record),
@@ -309,7 +310,7 @@ impl ForestPropertyTestModel {
             group: group.as_ref(),
             is_serving: self.up.contains(local_node),
             needs_tombstone,
-            system_access: SystemAccountAccess::EveryNode,
+            can_run_witness: true,
         };
         let id = local_node.parse().unwrap();
         match next_leave_action(&inputs) {

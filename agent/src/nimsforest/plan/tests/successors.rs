@@ -8,7 +8,8 @@ use serde_json::json;
 use super::*;
 use crate::data::stream_inventory::stalled_origins;
 use crate::membership::gate;
-use crate::nimsforest::{leader_evacuation, output_leaders};
+use crate::nimsforest::leader_evacuation::{self, ServerStop};
+use crate::nimsforest::output_leaders;
 
 const LAST_SEQ: u64 = 9;
 
@@ -89,35 +90,13 @@ impl Follower {
 
     fn replaces_stopping_leader(self) -> bool {
         let report = serde_json::from_value(self.report(LAST_SEQ)).unwrap();
-        leader_evacuation::choose_successor(&report, &["n1"]).is_some()
+        leader_evacuation::choose_successor(&report, ServerStop { node: "n1", successor: None }).is_some()
     }
 
     fn leads_output(self) -> bool {
         let stream = self.stream_info().into();
         let successors = output_leaders::list_successors(&stream, "n2", None);
         stream.choose_leader(successors, Some(&self.inventory())).is_ok()
-    }
-
-    /// Returns the failover of `n1`, which leads the stream `name`.
-    fn failover(self, name: &str) -> FailoverDecisionTestInputs {
-        let mut replicas = self.inventory();
-        name.clone_into(&mut replicas.streams[0].name);
-
-        ready_scenario(3).with(|scenario| {
-            let stream = scenario.contents.streams.iter_mut().find(|stream| stream.name == name).unwrap();
-            *stream = StreamStatus { name: name.to_owned(), replicas: 3, ..self.stream_info().into() };
-            scenario.replicas = Some(replicas);
-        })
-    }
-
-    /// Returns `None` if the failover waits.
-    fn takes_over_in_failover(self) -> Option<bool> {
-        match self.failover(HUMUS).next_action() {
-            NimsforestFailoverAction::TransferLeader(..) => Some(true),
-            NimsforestFailoverAction::Start => Some(false),
-            NimsforestFailoverAction::Wait(_) => None,
-            action => panic!("unexpected action for {self:?}: {action:?}"),
-        }
     }
 }
 
@@ -126,18 +105,18 @@ fn replica_takes_over_only_if_nothing_that_is_known_speaks_against_it() {
     // A stalled leader and a stopping one are replaced on the leader's report alone.
     #[rustfmt::skip]
     let table = [
-        //                              suspect gate   stalled stopping output  failover
-        (Follower::Intact,             [true,   true,  true,   true,    true],  Some(true)),
-        (Follower::Behind,             [false,  false, false,  false,   false], None),
-        (Follower::Offline,            [false,  false, false,  false,   false], None),
-        (Follower::Unread,             [false,  false, true,   true,    true],  Some(true)),
-        (Follower::Empty,              [false,  false, true,   true,    false], None),
-        (Follower::PartlyCopied,       [false,  false, true,   true,    false], None),
-        (Follower::FewerMessages,      [false,  false, true,   true,    false], Some(false)),
-        (Follower::FailedVerification, [false,  false, false,  false,   false], Some(false)),
+        //                              suspect gate   stalled stopping output
+        (Follower::Intact,             [true,   true,  true,   true,    true]),
+        (Follower::Behind,             [false,  false, false,  false,   false]),
+        (Follower::Offline,            [false,  false, false,  false,   false]),
+        (Follower::Unread,             [false,  false, true,   true,    true]),
+        (Follower::Empty,              [false,  false, true,   true,    false]),
+        (Follower::PartlyCopied,       [false,  false, true,   true,    false]),
+        (Follower::FewerMessages,      [false,  false, true,   true,    false]),
+        (Follower::FailedVerification, [false,  false, false,  false,   false]),
     ];
 
-    for (follower, expected, expected_in_failover) in table {
+    for (follower, expected) in table {
         let answers = [
             follower.replaces_suspect_leader(),
             follower.replaces_leader_with_failed_gate(),
@@ -147,38 +126,5 @@ fn replica_takes_over_only_if_nothing_that_is_known_speaks_against_it() {
         ];
 
         assert_eq!(answers, expected, "{follower:?}");
-        assert_eq!(follower.takes_over_in_failover(), expected_in_failover, "{follower:?}");
     }
-}
-
-#[test]
-fn failover_prefers_an_intact_replica_to_the_first_peer() {
-    let mut scenario = Follower::FewerMessages.failover(HUMUS);
-    scenario.contents.streams[2].followers.push(("n3".to_owned(), true));
-
-    let transfer =
-        NimsforestFailoverAction::TransferLeader(RaftGroupId::Stream(HUMUS.to_owned()), "n3".to_owned());
-    assert_eq!(scenario.next_action(), transfer);
-}
-
-#[test]
-fn failover_reports_the_leaderships_that_it_keeps() {
-    let suspect = Follower::FailedVerification.failover(HUMUS);
-    let never_copied = Follower::Empty.failover(HUMUS).with(|scenario| scenario.awaits_copies = false);
-
-    for (scenario, cause) in [(suspect, "is suspect"), (never_copied, "lacks the newest messages")] {
-        assert_eq!(scenario.next_action(), NimsforestFailoverAction::Start);
-        let descriptions = scenario.decide(describe_kept_leaderships);
-        assert!(matches!(&descriptions[..], [only] if only.contains(HUMUS) && only.ends_with(cause)));
-    }
-}
-
-#[test]
-fn degraded_river_is_not_scaled_down_to_a_suspect_replica() {
-    let mut scenario = Follower::FewerMessages.failover(RIVER).down("n3");
-    let river = &mut scenario.contents.streams[1];
-    river.leader = Some("n2".to_owned());
-    river.followers = vec![("n1".to_owned(), true), ("n3".to_owned(), false)];
-
-    assert_eq!(scenario.next_action(), NimsforestFailoverAction::Start);
 }

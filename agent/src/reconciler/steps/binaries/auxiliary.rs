@@ -1,4 +1,4 @@
-//! The nats-server binary of an auxiliary server, such as the witness or the standby server. The step that starts the
+//! The nats-server binary of an auxiliary server, such as the witness or the ingress server. The step that starts the
 //! server fetches it.
 
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::reconciler::steps::{ReconcileStep, ReconcileStepSyncStatus};
 
 #[derive(Clone)]
 pub struct AuxiliaryServerBinary {
-    /// The path of the nats-server for the witness, ingress or standby server.
+    /// The path of the nats-server.
     pub(in crate::reconciler::steps) path: PathBuf,
     /// The reconcile step that downloads the auxiliary nats-server binary, if a download is configured.
     downloader: Option<BinaryDownloadStep>,
@@ -47,7 +47,7 @@ impl AuxiliaryServerBinary {
         }
     }
 
-    /// Downloads the nats-server binary for the witness, ingress or standby server if necessary.
+    /// Downloads the nats-server binary if necessary.
     pub(in crate::reconciler::steps) async fn download_if_needed(
         &self,
         share: &ObservedShare,
@@ -59,13 +59,12 @@ impl AuxiliaryServerBinary {
             return Ok(());
         };
         let summary = downloader.clone().apply(share.dir.is_some()).await.map_err(adapt_fault)?;
-        tracing::info!("{summary} (nats-server binary for the witness, external listener or standby server)");
+        tracing::info!("{summary} (nats-server binary for the witness, the external listener or a repair)");
         Ok(())
     }
 }
 
-/// Adapts the reason and remedy of a fault about the engine binary to the nats-server binary of the witness, ingress or
-/// standby server.
+/// Adapts the reason and remedy of a fault about the engine binary to the nats-server binary of an auxiliary server.
 fn adapt_fault(fault: Fault) -> Fault {
     match fault.reason {
         Reason::EngineMissing | Reason::EngineNotExecutable => Fault { reason: Reason::NoWitness, ..fault },

@@ -12,8 +12,8 @@ pub(super) enum EngineProcessAction {
     Reload(u32),
     /// Restart the engine process.
     Restart(PendingEngineRestart),
-    /// Prepare the store through this standby server, and then replace the server with NimsForest.
-    SwitchToNimsforest(u32),
-    /// Replace this NimsForest process with the standby server, because it failed to become operational.
-    SwitchToStandby(u32, String),
+    /// Prepare the streams through this held NimsForest, and then release it.
+    Release(u32),
+    /// Replace this process with a held NimsForest, for this reason.
+    Replace(u32, String),
 }

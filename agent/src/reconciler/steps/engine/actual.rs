@@ -10,6 +10,7 @@ use forest_host::supervisor::ChildCommand;
 use super::EngineReconcileStep;
 use super::decide::{EngineReconcileInputs, LaunchOptionsMatch, ObservedEngineState};
 use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
+use super::release::ReleaseInputs;
 use super::server_options::engine_restart_fault;
 use super::store_options::RunningEngineStore;
 use crate::node::ObservedClusterMember;
@@ -23,20 +24,20 @@ const API_FAILURE_THRESHOLD: u32 = 2;
 impl EngineReconcileStep {
     /// Returns the engine's desired state.
     pub(super) fn desired_state(&self, observed: &ObservedClusterMember) -> Result<DesiredEngine, Fault> {
-        let binary = self.nats_server_binary(observed);
-        let options = binary.clone().and_then(|binary| {
-            let options = observed.share.server_options(&self.settings)?;
-            Ok(options.with_version(self.versions.version_of(&binary, &NatsServerEngine)?))
+        let Some(binary) = &self.nats_server_binary(observed) else {
+            return desired_engine(&self.settings, Ok(None), observed);
+        };
+
+        let options = observed.share.server_options(&self.settings).and_then(|options| {
+            Ok(options.with_version(self.versions.version_of(binary, &NatsServerEngine)?))
         });
         let pooling = self.state.lock().requested_spec().and_then(|spec| spec.config.pooling());
-        let server = match (&binary, &options) {
-            (Ok(binary), Ok(options)) => Ok(NatsServerBinary {
-                binary,
-                has_client_gate: self.requires_client_gate(binary, observed)?,
-                options,
-                pooling,
-            }),
-            (Err(fault), _) | (_, Err(fault)) => Err(fault.clone()),
+        let server = match &options {
+            Ok(options) => {
+                let has_client_gate = self.requires_client_gate(binary, observed)?;
+                Ok(Some(NatsServerBinary { binary, has_client_gate, options, pooling }))
+            }
+            Err(fault) => Err(fault.clone()),
         };
         desired_engine(&self.settings, server, observed)
     }
@@ -83,21 +84,10 @@ impl EngineReconcileStep {
         observed: &'a ObservedClusterMember,
     ) -> Result<ObservedEngineState<'a>, Fault> {
         let settings = &*self.settings;
-        let spec = &run.server_spec;
+        let spec = &run.spec;
         let pid = observed.engine.pid();
-        let launch_match = match (pid, run.spec_for(observed.engine.running_program(settings))) {
-            (Some(pid), Some(process_spec)) => {
-                let digest = EngineLaunchConfigHash::new(settings, &process_spec.command);
-                let is_outdated_application = observed.engine.is_application_process(pid)
-                    && !self.is_application_current(observed, &process_spec.command);
-                if !is_outdated_application && digest.matches_process(pid)? {
-                    LaunchOptionsMatch::Matches(digest)
-                } else {
-                    LaunchOptionsMatch::Differs
-                }
-            }
-            _ => LaunchOptionsMatch::NoLaunchSpec,
-        };
+        let launch_match = self.compare_launch(run, observed)?;
+        let is_outdated = matches!(launch_match, LaunchOptionsMatch::Differs);
 
         let restart = self.restart_status(observed)?;
         let store = RunningEngineStore::observe(settings, observed);
@@ -107,20 +97,52 @@ impl EngineReconcileStep {
             is_config_written: spec.is_written(),
             is_config_loaded: spec.is_loaded() && has_current_limits,
             launch_match,
-            unreloadable_change: engine_restart_fault(settings, spec),
+            unreloadable_change: if run.is_nats_server() {
+                engine_restart_fault(settings, spec)
+            } else {
+                None
+            },
             start_blocker: pid
-                .and_then(|_| self.check_downgrades(run).err().or(observed.start_blocker.clone())),
+                .and_then(|_| self.check_downgrade(run).err().or(observed.start_blocker.clone())),
             restart: restart.pending,
             is_restart_complete: restart.is_request_complete,
-            swap: self.swap_inputs(observed, run),
+            release: if run.is_nats_server() {
+                None
+            } else {
+                ReleaseInputs::collect(settings, observed, is_outdated)
+            },
         })
     }
 
-    /// Returns whether the running application has the signed files, and was started with `command`. That covers the
-    /// variables that the agent itself sets, which may differ from those of the agent that started the process.
+    fn compare_launch(
+        &self,
+        run: &EngineRunSpec,
+        observed: &ObservedClusterMember,
+    ) -> Result<LaunchOptionsMatch, Fault> {
+        let engine = &observed.engine;
+        let Some((pid, program)) = engine.pid().zip(engine.running_program(&self.settings)) else {
+            return Ok(LaunchOptionsMatch::NoLaunchSpec);
+        };
+
+        let is_current = match (program.properties().reads_generated_config, run.is_nats_server()) {
+            (true, true) => true,
+            (true, false) => false,
+            // The repair starts only if this process times out too.
+            (false, true) => return Ok(LaunchOptionsMatch::NoLaunchSpec),
+            (false, false) => self.is_application_current(observed, &run.spec.command),
+        };
+        let digest = EngineLaunchConfigHash::new(&self.settings, &run.spec.command);
+        if is_current && digest.matches_process(pid)? {
+            return Ok(LaunchOptionsMatch::Matches(digest));
+        }
+        Ok(LaunchOptionsMatch::Differs)
+    }
+
+    /// Returns whether NimsForest was started with `command`, and has the signed files unless it is held. The command covers
+    /// the variables that the agent itself sets, which may differ from those of the agent that started the process.
     fn is_application_current(&self, observed: &ObservedClusterMember, command: &ChildCommand) -> bool {
-        let has_command =
-            observed.engine.command_digest.is_none_or(|digest| digest.to_string() == command.digest());
-        has_command && files::are_installed(&self.settings, &observed.share.engine_files())
+        let engine = &observed.engine;
+        engine.command_digest.is_none_or(|digest| digest.to_string() == command.digest())
+            && (engine.is_held() || files::are_installed(&self.settings, &observed.share.engine_files()))
     }
 }

@@ -23,9 +23,9 @@ use crate::nimsforest::planned_stop;
 use crate::node::{ObservedClusterMember, ObservedShare};
 use crate::reconciler::steps::ReconcileDecision;
 use crate::reconciler::steps::step::server_launch::validate_and_stage;
-use crate::servers::engine::lame_duck;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::store::options_file::StoreOptionsFile;
+use crate::servers::engine::{configured_engine, lame_duck};
 use crate::servers::reload::ServerReloader;
 use crate::share::cluster_record::describe_update;
 
@@ -35,7 +35,7 @@ impl EngineReconcileStep {
         if id_conflict.is_none()
             && let Some(standby_binary) = &self.standby_binary
         {
-            // Ignore a failed download here, because the check below reports the missing binary.
+            // Ignore a failed download here, because the next check reports the missing binary.
             let _ = standby_binary.download_if_needed(&observed.share).await;
         }
 
@@ -65,7 +65,7 @@ impl EngineReconcileStep {
                 self.request_stop(&cause);
                 Ok(format!("stopping the engine after lame duck mode: {cause}"))
             }
-            DesiredEngine::DoNotStart(fault) | DesiredEngine::IdConflict(fault) => {
+            DesiredEngine::DoNotStart(fault) | DesiredEngine::StopWithFault(fault) => {
                 self.request_stop(&fault.message);
                 Err(fault)
             }
@@ -156,8 +156,10 @@ impl EngineReconcileStep {
         let step = self.clone();
         let store = RunningEngineStore::observe(&self.settings, observed);
         let run = run_blocking(move || step.prepare_start(run, store)).await?;
-        let spec = run.server_spec;
-        validate_and_stage(&spec, &self.settings, &observed.share).await?;
+        if run.is_nats_server() {
+            validate_and_stage(&run.spec, &self.settings, &observed.share).await?;
+        }
+        let spec = run.spec;
 
         if let (None, Some(founder)) = (observed.engine.pid(), run.start_after) {
             wait_for_route_port(founder).await;
@@ -177,18 +179,16 @@ impl EngineReconcileStep {
                 Ok(format!("reloaded the configuration of the engine (pid {pid})"))
             }
             EngineProcessAction::Restart(restart) => self.restart(observed, restart).await,
-            EngineProcessAction::SwitchToNimsforest(pid) => {
-                let Some(nimsforest_spec) = &run.nimsforest_spec else {
-                    return Ok("the engine needs no change".to_owned());
-                };
-                let result = self.switch_to_nimsforest(pid, nimsforest_spec, observed).await?;
-                self.state.lock().last_replacement = Some((pid, Instant::now()));
+            EngineProcessAction::Release(pid) => {
+                let result = self.release(pid, observed).await?;
+                self.state.lock().last_request_for_pid = Some((pid, Instant::now()));
                 Ok(result)
             }
-            EngineProcessAction::SwitchToStandby(pid, cause) => {
+            EngineProcessAction::Replace(pid, cause) => {
+                self.request_run(ChildProcessControlRequest::ExpectExit { pid });
                 self.request_run(ChildProcessControlRequest::Replace { pid });
-                self.state.lock().last_replacement = Some((pid, Instant::now()));
-                Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {cause}"))
+                self.state.lock().last_request_for_pid = Some((pid, Instant::now()));
+                Ok(format!("restarting the engine (pid {pid}): {cause}"))
             }
         }
     }
@@ -199,9 +199,10 @@ impl EngineReconcileStep {
         run: EngineRunSpec,
         store: Option<RunningEngineStore>,
     ) -> Result<EngineRunSpec, Fault> {
+        let program =
+            if run.is_nats_server() { &NatsServerEngine } else { configured_engine(&self.settings) };
         // An old server may reject the configuration, which would hide the real cause.
-        if let Err(fault) =
-            self.versions.require_supported(&run.server_spec.command.binary, &NatsServerEngine)
+        if let Err(fault) = self.versions.require_supported(&run.spec.command.binary, program)
             && fault.reason == Reason::EngineUnsupported
         {
             return Err(fault);
@@ -210,6 +211,11 @@ impl EngineReconcileStep {
         if let Some((bootstrap_id, phase)) = &run.join_marker {
             JoinMarkerFile::new(&self.settings).write_phase(bootstrap_id, *phase)?;
         }
+        if !run.is_nats_server() {
+            run.spec.write()?;
+            return Ok(run);
+        }
+
         if let Some(store) = store {
             store.persist(&self.settings)?;
         }

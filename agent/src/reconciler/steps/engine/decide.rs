@@ -11,8 +11,8 @@ use forest_basics::version::NatsVersion;
 
 use super::action::EngineProcessAction;
 use super::desired::{DesiredEngine, EngineRunSpec};
+use super::release::ReleaseInputs;
 use super::restart::PendingEngineRestart;
-use super::swap;
 use crate::membership::join_marker::MetaGroupJoinPhase;
 use crate::membership::restart_order;
 use crate::node::{LaunchComparison, ObservedChildProcess};
@@ -30,8 +30,8 @@ pub(super) struct EngineReconcileState {
     pub(super) last_request: Option<EngineRunOrStopRequest>,
     /// Time of the last reload signal sent to the engine.
     pub(super) last_reload_at: Option<Instant>,
-    /// Pid and time of the last request to switch between NimsForest and the standby server.
-    pub(super) last_replacement: Option<(u32, Instant)>,
+    /// Pid and time of the last request to release or replace a process.
+    pub(super) last_request_for_pid: Option<(u32, Instant)>,
 }
 
 /// A request to the process supervisor to run or stop the engine.
@@ -84,8 +84,7 @@ pub(super) enum LaunchOptionsMatch {
     Matches(EngineLaunchConfigHash),
     /// The engine was started with launch options that differ from the configured ones.
     Differs,
-    /// There are no desired launch options to compare with, as with a NimsForest process on a node that does not know
-    /// yet whether it should run it.
+    /// There are no desired launch options to compare with, as with a process that is not identified yet.
     #[default]
     NoLaunchSpec,
 }
@@ -109,8 +108,8 @@ pub(super) struct ObservedEngineState<'a> {
     pub(super) restart: Option<PendingEngineRestart>,
     /// Whether an engine restart requested by the operator has completed.
     pub(super) is_restart_complete: bool,
-    /// The state of the NimsForest startup, on the node that should run NimsForest.
-    pub(super) swap: Option<swap::NimsforestStandbySwitchInputs<'a>>,
+    /// The state of the process, if that should be NimsForest.
+    pub(super) release: Option<ReleaseInputs<'a>>,
 }
 
 /// A fact about the engine to persist for later runs of the agent.
@@ -121,8 +120,6 @@ pub(super) enum EngineFactToPersist {
     LaunchDigest(u32, EngineLaunchConfigHash),
     /// Persist the version of the server that writes to the store.
     Version(NatsVersion),
-    /// Persist the version of the server that the engine embeds, which its standby server must match.
-    EmbeddedVersion(NatsVersion),
     /// Persist that the engine restart which the operator requested has completed.
     RestartCompleted,
 }
@@ -139,9 +136,6 @@ pub(super) fn decide(
 
     // Persist the version as early as possible, because it keeps older servers off the store.
     let mut updates = Vec::from_iter(inputs.version.map(EngineFactToPersist::Version));
-    if inputs.server_pid.is_none() {
-        updates.extend(inputs.version.map(EngineFactToPersist::EmbeddedVersion));
-    }
 
     let is_stopped = state.last_request == Some(EngineRunOrStopRequest::Stop);
     let decision = match desired {
@@ -151,10 +145,10 @@ pub(super) fn decide(
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) => {
             drifted(Reason::EngineStopped, cause)
         }
-        DesiredEngine::IdConflict(fault) if is_stopped || child.is_unsupervised() => {
+        DesiredEngine::StopWithFault(fault) if is_stopped || child.is_unsupervised() => {
             ReconcileDecision::Waiting(fault.clone())
         }
-        DesiredEngine::IdConflict(fault) => {
+        DesiredEngine::StopWithFault(fault) => {
             ReconcileDecision::Pending(fault.clone(), EngineProcessAction::FollowDesiredState)
         }
         // Send an explicit stop, because the supervisor would otherwise restart the engine.
@@ -177,7 +171,7 @@ fn decide_run(
     updates: &mut Vec<EngineFactToPersist>,
 ) -> ReconcileDecision<EngineProcessAction> {
     let actual = &inputs.actual;
-    let spec = &run.server_spec;
+    let spec = &run.spec;
     let process_decision = decide_process(inputs, run, state, updates);
 
     let is_requested = state.requested_spec() == Some(spec);
@@ -220,7 +214,7 @@ fn decide_process(
     updates: &mut Vec<EngineFactToPersist>,
 ) -> ReconcileDecision<EngineProcessAction> {
     let actual = &inputs.actual;
-    let spec = &run.server_spec;
+    let spec = &run.spec;
     if actual.is_restart_complete {
         updates.push(EngineFactToPersist::RestartCompleted);
     }
@@ -236,13 +230,19 @@ fn decide_process(
         );
     }
 
+    if let (Some(pid), LaunchOptionsMatch::Matches(digest)) = (inputs.child.pid, &actual.launch_match) {
+        updates.push(EngineFactToPersist::LaunchDigest(pid, digest.clone()));
+    }
+    if actual.start_blocker.is_none()
+        && actual.restart.is_none()
+        && let Some(decision) = actual.release.and_then(|it| it.next_action(state.last_request_for_pid))
+    {
+        return decision;
+    }
+
     if let Some(pid) = inputs.child.pid {
-        match &actual.launch_match {
-            LaunchOptionsMatch::Matches(digest) => {
-                updates.push(EngineFactToPersist::LaunchDigest(pid, digest.clone()));
-            }
-            LaunchOptionsMatch::Differs => return ReconcileDecision::Waiting(restart_needed_fault(pid)),
-            LaunchOptionsMatch::NoLaunchSpec => {}
+        if matches!(actual.launch_match, LaunchOptionsMatch::Differs) {
+            return ReconcileDecision::Waiting(restart_needed_fault(pid));
         }
         // The server would reject the whole reload, and log the option's value, which may be a secret.
         if let Some(fault) = &actual.unreloadable_change {
@@ -262,13 +262,9 @@ fn decide_process(
     if let Some(restart) = &actual.restart {
         return ReconcileDecision::Waiting(restart.fault.clone());
     }
-    if let Some(decision) = actual.swap.and_then(|swap| swap::next_action(&swap, state.last_replacement)) {
-        return decision;
-    }
 
-    let active_spec = run.nimsforest_spec.as_ref().unwrap_or(spec);
-    let binary = active_spec.command.binary.display();
-    let file = active_spec.config_path.display();
+    let binary = spec.command.binary.display();
+    let file = spec.config_path.display();
     ReconcileDecision::InSync(format!("set to run {binary} with config {file}"))
 }
 

@@ -24,7 +24,7 @@ use crate::servers::engine::nats_config::{
 use crate::servers::engine::route_pooling::RoutePooling;
 use crate::servers::engine::server_options::NodeServerOptions;
 use crate::servers::engine::tls_files::ServerTlsFiles;
-use crate::servers::engine::{Engine, configured_engine, launch_options, nats_server};
+use crate::servers::engine::{configured_engine, launch_options, nats_server};
 
 /// The engine's desired state.
 pub(super) enum DesiredEngine {
@@ -36,15 +36,15 @@ pub(super) enum DesiredEngine {
     BecomeBootstrapPeer,
     /// Do not start the engine, for this reason. A running engine is left alone.
     DoNotStart(Fault),
-    /// Stop the engine and report this fault, because another machine has this node's id.
-    IdConflict(Fault),
+    /// Stop the engine and report this fault.
+    StopWithFault(Fault),
     /// Stop the engine, for this reason.
     Stop(String),
     /// Put the engine into lame duck mode and then stop it, for this reason.
     LameDuckStop(String),
 }
 
-/// The nats-server to run, either as the engine or as NimsForest's standby server.
+/// The nats-server to run, either as the engine or to repair NimsForest's store.
 #[derive(Clone, Copy)]
 pub(super) struct NatsServerBinary<'a> {
     pub(super) binary: &'a Path,
@@ -59,9 +59,7 @@ pub(super) struct NatsServerBinary<'a> {
 
 /// Everything needed to start the engine or keep it running.
 pub(super) struct EngineRunSpec {
-    pub(super) server_spec: ServerLaunchSpec,
-    /// The launch spec of NimsForest, which replaces the standby server, if this node should run it.
-    pub(super) nimsforest_spec: Option<ServerLaunchSpec>,
+    pub(super) spec: ServerLaunchSpec,
     /// The bootstrap id and meta group join phase to persist in the join marker file before the engine starts.
     pub(super) join_marker: Option<(String, MetaGroupJoinPhase)>,
     /// Whether the node has joined the meta group and must release its join slot, so that the next node can join.
@@ -73,13 +71,9 @@ pub(super) struct EngineRunSpec {
 }
 
 impl EngineRunSpec {
-    /// Returns the command and config for an engine process that runs `program`, if there is one.
-    pub(super) fn spec_for(&self, program: Option<&dyn Engine>) -> Option<&ServerLaunchSpec> {
-        if program?.properties().reads_generated_config {
-            Some(&self.server_spec)
-        } else {
-            self.nimsforest_spec.as_ref()
-        }
+    /// Returns whether the program is a nats-server, as opposed to a held NimsForest.
+    pub(super) fn is_nats_server(&self) -> bool {
+        self.spec.command.hold_line.is_none()
     }
 }
 
@@ -90,7 +84,7 @@ impl EngineRunSpec {
 /// spec cannot be built.
 pub(super) fn desired_engine(
     settings: &AgentSettings,
-    server: Result<NatsServerBinary<'_>, Fault>,
+    server: Result<Option<NatsServerBinary<'_>>, Fault>,
     observed: &ObservedClusterMember,
 ) -> Result<DesiredEngine, Fault> {
     if let Some(since) = &observed.share.removed_at {
@@ -102,6 +96,9 @@ pub(super) fn desired_engine(
     if let Some(fault) = &observed.full_disk {
         // The reconciler has stopped the engine already.
         return Ok(DesiredEngine::DoNotStart(fault.clone()));
+    }
+    if let Some(fault) = unholdable_fault(settings, observed) {
+        return Ok(DesiredEngine::StopWithFault(fault));
     }
 
     if observed.share.registry.is_none() {
@@ -126,13 +123,6 @@ pub(super) fn desired_engine(
     }
 
     let membership = MembershipPlanWithInputs::collect(settings, observed)?;
-    let with_launch_options = |mut spec: ServerLaunchSpec| -> Result<ServerLaunchSpec, Fault> {
-        let secrets = observed.share.trusted.as_ref().map(|last_read| &last_read.env);
-        let files = observed.share.engine_files();
-        spec.command = launch_options::apply_launch_options(spec.command, settings, secrets, &files)?;
-        Ok(spec)
-    };
-    let engine = configured_engine(settings);
     let server = match server {
         Ok(server) => server,
         Err(fault) => return Ok(DesiredEngine::DoNotStart(fault)),
@@ -153,24 +143,23 @@ pub(super) fn desired_engine(
         }
         (NextClusterJoinAction::Run, Some((record, key))) => {
             let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
-            let mesh = &RouteMesh::new(settings, address, &observed.share);
-            let spec = member_spec(settings, server, &membership, record, address, key, mesh);
-
-            // The launch options apply to the engine only, and not to a standby server.
-            let is_engine = !engine.properties().has_standby_server;
-            let spec = if is_engine { with_launch_options(spec)? } else { spec };
-            let nimsforest_spec = if observed.nimsforest.is_active_node(settings, &observed.share) {
-                let spec =
-                    engine.application_launch_spec(settings, address, &observed.share.peers().peers)?;
-                spec.map(with_launch_options).transpose()?
-            } else {
-                None
+            let mut spec = match server {
+                Some(server) => {
+                    let mesh = &RouteMesh::new(settings, address, &observed.share);
+                    member_spec(settings, server, &membership, record, address, key, mesh)
+                }
+                None => application_spec(settings, &membership, address)?,
             };
+            // The launch options are for the engine, and not for a server that repairs its store.
+            if spec.command.binary == settings.engine.binary {
+                let secrets = observed.share.trusted.as_ref().map(|last_read| &last_read.env);
+                let files = observed.share.engine_files();
+                spec.command = launch_options::apply_launch_options(spec.command, settings, secrets, &files)?;
+            }
 
             let releases_join_slot = membership.plan.releases_join_slot;
             let run = EngineRunSpec {
-                server_spec: spec,
-                nimsforest_spec,
+                spec,
                 join_marker,
                 releases_join_slot,
                 expired_grants: membership.plan.expired_grants.clone(),
@@ -179,6 +168,33 @@ pub(super) fn desired_engine(
             Ok(DesiredEngine::Run(Box::new(run)))
         }
     }
+}
+
+/// Returns a fault if the application of the installed NimsForest has started although it was held.
+fn unholdable_fault(settings: &AgentSettings, observed: &ObservedClusterMember) -> Option<Fault> {
+    let binary = observed.nimsforest.failover_status.0.borrow().unholdable_binary?;
+    if observed.engine.binary_identity != Some(binary) {
+        return None;
+    }
+    let path = settings.engine.binary.display();
+    let message = format!("the application of {path} has started although its standard output was blocked");
+    Some(Fault::new(Reason::NimsforestCannotBeHeld, message))
+}
+
+/// Returns the launch spec of an engine that configures its server itself.
+fn application_spec(
+    settings: &AgentSettings,
+    membership: &MembershipPlanWithInputs,
+    address: NodeAddress,
+) -> Result<ServerLaunchSpec, Fault> {
+    let expected_voters = membership.plan.expected_voters.unwrap_or_default();
+    let spec = configured_engine(settings).application_launch_spec(
+        settings,
+        address,
+        &membership.route_peers,
+        expected_voters,
+    )?;
+    spec.ok_or_else(|| Fault::new(Reason::EngineMissing, "there is no nats-server to run"))
 }
 
 /// Returns when this node began leaving, if it has been evacuated and its engine should stop.

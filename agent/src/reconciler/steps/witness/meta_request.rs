@@ -6,20 +6,17 @@ use std::time::Duration;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::SharedClusterRecord;
-use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
+use forest_jetstream::meta_leader::MetaLeaderClient;
 use forest_jetstream::peer_remove::PeerRemover;
-use forest_jetstream::system;
-use futures::FutureExt;
 use tokio::time::timeout;
 
 use super::QuorumWitnessReconcileStep;
 use super::decide::WitnessStepDownOrRemoval;
-use crate::membership::admin_server::AdminServerClusterJoinInputs;
 use crate::membership::inputs::MembershipPlanWithInputs;
+use crate::membership::meta_leader;
 use crate::membership::plan::{can_remove_witness, remaining_nodes};
-use crate::node::{ObservedClusterMember, SystemAccountEndpoint};
-use crate::servers::engine::EngineProperties;
+use crate::node::ObservedClusterMember;
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// Short timeout for a meta leader step-down request, because no server responds during the election. The next check
@@ -35,57 +32,18 @@ impl QuorumWitnessReconcileStep {
         name: &str,
     ) -> Result<String, Fault> {
         let to_fault = |err: NatsServerRequestError| Fault::new(Reason::WitnessDown, err.to_string());
-        let Some(record) = membership.record.clone() else {
+        let Some(record) = &membership.record else {
             return Err(Fault::new(Reason::SecretsMissing, "the cluster record is no longer available"));
         };
-        let cluster_state = (membership.nodes.clone(), record);
-        let send = |client: NatsClient| {
-            request.send(client, name.to_owned(), cluster_state.clone(), self.remover.clone()).boxed()
-        };
-
-        let via = if let Some(SystemAccountEndpoint { address, key, .. }) =
-            observed.system_account_endpoint(&self.settings)
-        {
-            let mut cached_client = self.client.lock().await;
-            let client = cached_client
-                .get_or_connect(address, Some(&key), OPERATION_REQUEST_TIMEOUT)
-                .await
-                .map_err(to_fault)?;
-            send(client).await.map_err(to_fault)?;
-            ""
-        } else {
-            let target = self.admin_server_target(membership, observed)?;
-            self.binary.download_if_needed(&observed.share).await?;
-            self.admin_server.run_request(target, send).await?;
-            ", through a temporary admin server"
-        };
+        let client = meta_leader::connect(&self.settings, observed).await.map_err(to_fault)?;
+        request.send(&client, name, &membership.nodes, record, &self.remover).await.map_err(to_fault)?;
 
         Ok(match request {
-            WitnessStepDownOrRemoval::StepDown => {
-                format!("asked witness {name} to step down as meta leader{via}")
-            }
+            WitnessStepDownOrRemoval::StepDown => format!("asked witness {name} to step down as meta leader"),
             WitnessStepDownOrRemoval::PeerRemove => {
-                format!("peer-removed witness {name} from the meta group{via}")
+                format!("peer-removed witness {name} from the meta group")
             }
         })
-    }
-
-    /// Returns the cluster that the admin server, a temporary nats-server that relays system requests, must join. Only
-    /// an engine without a system user needs one.
-    fn admin_server_target<'a>(
-        &self,
-        membership: &'a MembershipPlanWithInputs,
-        observed: &'a ObservedClusterMember,
-    ) -> Result<AdminServerClusterJoinInputs<'a>, Fault> {
-        let cluster = observed.cluster.view.cluster_name.as_str();
-        match (observed.share.node_key(), observed.address()) {
-            (Some(key), Some(address))
-                if !EngineProperties::of(&self.settings).has_system_user && !cluster.is_empty() =>
-            {
-                Ok(AdminServerClusterJoinInputs { cluster, routes: &membership.routes, address, key })
-            }
-            _ => Err(Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")),
-        }
     }
 }
 
@@ -95,44 +53,43 @@ impl WitnessStepDownOrRemoval {
     /// `nodes` still need its vote.
     async fn send(
         self,
-        client: NatsClient,
-        name: String,
-        (nodes, record): (BTreeSet<String>, SharedClusterRecord),
-        remover: PeerRemover,
+        client: &MetaLeaderClient,
+        name: &str,
+        nodes: &BTreeSet<String>,
+        record: &SharedClusterRecord,
+        remover: &PeerRemover,
     ) -> NatsResult<()> {
         let refusal = |cause: &str| NatsServerRequestError::new(format!("peer-remove of {name}"), cause);
 
         match self {
             // Step down only if the witness is still the leader, so that a new leader does not step down too.
-            Self::StepDown => match system::fetch_meta_group(&client, STEP_DOWN_TIMEOUT).await? {
-                Some(group) if group.leader == name => timeout(
-                    STEP_DOWN_TIMEOUT,
-                    system::step_down_meta_leader(&client, OPERATION_REQUEST_TIMEOUT),
-                )
-                .await
-                .unwrap_or(Ok(())),
+            Self::StepDown => match client.fetch_group(STEP_DOWN_TIMEOUT).await? {
+                Some(group) if group.leader == name => {
+                    timeout(STEP_DOWN_TIMEOUT, client.step_down(OPERATION_REQUEST_TIMEOUT))
+                        .await
+                        .unwrap_or(Ok(()))
+                }
                 _ => Ok(()),
             },
-            Self::PeerRemove => match system::fetch_meta_group(&client, OPERATION_REQUEST_TIMEOUT)
+            Self::PeerRemove => match client
+                .fetch_group(OPERATION_REQUEST_TIMEOUT)
                 .await?
-                .map(|group| group.resolve_names(&nodes))
+                .map(|group| group.resolve_names(nodes))
             {
                 None => Err(refusal("no response from a meta leader")),
                 Some(group) if group.leader == name => {
                     Err(refusal("not removing the witness because it is now the meta leader"))
                 }
-                Some(group)
-                    if !can_remove_witness(&remaining_nodes(&nodes, &record), &record, &group, &name) =>
-                {
+                Some(group) if !can_remove_witness(&remaining_nodes(nodes, record), record, &group, name) => {
                     Err(refusal(
                         "not removing the witness because not all nodes are current in the meta group",
                     ))
                 }
                 // An unassigned witness is removed only if it is dead. This one was merely behind, as a new member is.
-                Some(group) if group.has_current_member(&name) && !is_assigned(&record, &name) => {
+                Some(group) if group.has_current_member(name) && !is_assigned(record, name) => {
                     Err(refusal("not removing the witness because it is alive and current in the meta group"))
                 }
-                Some(group) => remover.remove(&client, &name, &group.leader, OPERATION_REQUEST_TIMEOUT).await,
+                Some(group) => remover.remove(client, name, &group.leader, OPERATION_REQUEST_TIMEOUT).await,
             },
         }
     }

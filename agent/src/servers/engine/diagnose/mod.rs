@@ -20,7 +20,7 @@ const START_LOG_PATTERN: &str = "[INF] Starting nats-server";
 
 #[derive(Debug, Clone, Copy)]
 pub struct EngineExitEvidence<'a> {
-    /// The program that ran, which may be the configured engine's standby server.
+    /// The program that ran, which may be a nats-server that repairs NimsForest's store.
     pub program: &'a dyn Engine,
     /// The engine's exit status, or `None` if the process has not exited.
     pub exit: Option<&'a LastEngineExit>,

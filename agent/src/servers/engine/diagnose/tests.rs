@@ -172,7 +172,7 @@ fn known_nimsforest_startup_errors_in_the_log_map_to_their_own_reason_codes() {
             "2026/11/22 20:00:00 ❌ No IPv6 address found. NimsForest requires IPv6.",
         ),
         (
-            Reason::NimsforestNoRoute,
+            Reason::NimsforestSlowLoad,
             "2026/11/22 20:00:00 ❌ Failed to start embedded NATS server: NATS server failed to start within timeout",
         ),
         (

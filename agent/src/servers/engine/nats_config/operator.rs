@@ -22,7 +22,6 @@ pub(super) fn add_options(
         NatsServerRole::Engine { .. } => ConfiguredServer::Engine,
         NatsServerRole::Ingress { .. } => ConfiguredServer::Ingress,
         NatsServerRole::Witness => ConfiguredServer::Witness,
-        NatsServerRole::Admin => return,
     };
 
     let mut options = node.options.for_server(server);
@@ -56,7 +55,6 @@ pub(super) fn add_options(
             }
         }
         NatsServerRole::Witness => add_anonymous_login(&mut options, node),
-        NatsServerRole::Admin => {}
     }
 
     for line in &node.comments(server, &options) {

@@ -16,6 +16,10 @@ const WARNING_PREFIX: &str = "⚠\u{fe0f}";
 pub const START_PATTERN: &str = "Starting NimsForest";
 /// Part of the line with which NimsForest ends its start.
 pub const OPERATIONAL_PATTERN: &str = "NimsForest is fully operational";
+/// Part of the line with which NimsForest gives up on its server.
+pub const SLOW_LOAD_PATTERN: &str = "failed to start within timeout";
+pub const SLOW_LOAD_SUMMARY: &str =
+    "NimsForest's store did not load within the ten seconds that NimsForest allows";
 /// Text that precedes the address of NimsForest's management API.
 pub const API_ADDRESS_PATTERN: &str = "Management API at http://";
 /// Start of the message that reports that the management API cannot listen.
@@ -124,7 +128,7 @@ pub(super) const APPLICATION_RULES: &[EngineLogDiagnosisRule] = &[
 
 /// Rules for timeouts at startup. An error of the embedded server also causes them, and is then the better explanation.
 pub(super) const TIMEOUT_RULES: &[EngineLogDiagnosisRule] = &[
-    substring_rule(&["failed to start within timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    substring_rule(&[SLOW_LOAD_PATTERN], Reason::NimsforestSlowLoad, SLOW_LOAD_SUMMARY),
     substring_rule(&["Failed to create", "timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
     substring_rule(&["Failed to create", "deadline exceeded"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
 ];

@@ -1,20 +1,18 @@
-//! The standby server: a nats-server that runs on NimsForest's store while NimsForest is not running. This module
+//! The nats-server beside NimsForest, which serves as the witness and the ingress server, and repairs a store. This module
 //! identifies such a process and checks whether a binary is suitable.
 //!
 //! The binary must have the same minor version as the server embedded in NimsForest, because NimsForest cannot restart
-//! in a cluster with other versions. The embedded version is read from the NimsForest binary. If that fails, the
-//! version that a running NimsForest reported is used.
+//! in a cluster with other versions.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
-use serde::{Deserialize, Serialize};
 
 use crate::config::AgentSettings;
-use crate::host::state_file::{AgentStateFile, AgentStateFileContents, StateFileKind};
+use crate::host::state_file::StateFileKind;
 use crate::servers::engine::nats_server::NatsServerEngine;
 use crate::servers::engine::nimsforest::NimsforestEngine;
 use crate::servers::engine::version::BinaryVersionCache;
@@ -22,7 +20,7 @@ use crate::servers::engine::version::BinaryVersionCache;
 /// Maximum attempts to read a process's command line from `/proc`, which is briefly empty during an exec.
 const MAX_CMDLINE_READS: u32 = 1000;
 
-/// Returns whether the engine process `pid` is the standby server, read from `/proc`. Returns `None` during an exec.
+/// Returns whether the engine process `pid` is a nats-server, read from `/proc`. Returns `None` during an exec.
 pub(super) fn is_standby_process(settings: &AgentSettings, pid: u32) -> Option<bool> {
     is_standby_cmdline(
         &StateFileKind::EngineConfig.path(settings),
@@ -51,118 +49,40 @@ fn is_standby_cmdline(
     if is_alive() { None } else { Some(true) }
 }
 
-/// Determines the version of the NATS server embedded in the NimsForest binary.
-#[derive(Debug, Clone)]
-pub struct EmbeddedNatsVersionResolver {
-    binary: PathBuf,
-    state_file: AgentStateFile<ReportedEmbeddedNatsVersion>,
-    versions: BinaryVersionCache,
-}
-
-/// The persisted version of the embedded NATS server that a running NimsForest reported.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReportedEmbeddedNatsVersion {
-    version: NatsVersion,
-    /// Identity of the binary that the version belongs to (inode, size and ctime).
-    file: String,
-}
-
-impl AgentStateFileContents for ReportedEmbeddedNatsVersion {
-    const KIND: StateFileKind = StateFileKind::NimsforestVersion;
-}
-
-impl EmbeddedNatsVersionResolver {
-    /// Creates the lookup of the embedded NATS server version for this node's NimsForest binary.
-    pub fn new(settings: &AgentSettings, versions: &BinaryVersionCache) -> Self {
-        Self {
-            binary: settings.engine.binary.clone(),
-            state_file: AgentStateFile::new(settings),
-            versions: versions.clone(),
-        }
+/// Checks that the nats-server `binary` exists and suits this node's NimsForest. An unknown version passes. This call blocks.
+///
+/// # Errors
+/// Fails with `nimsforest_no_server` if it is missing or the minor versions differ, and with `engine_not_executable` if
+/// `--version` times out.
+pub(super) fn check_compatible(
+    settings: &AgentSettings,
+    versions: &BinaryVersionCache,
+    binary: &Path,
+) -> Result<(), Fault> {
+    let embedded = versions.version_of(&settings.engine.binary, &NimsforestEngine).unwrap_or_default();
+    let path = binary.display();
+    let unsuitable = |message: String| {
+        let version =
+            embedded.map_or("of the minor version that NimsForest embeds".to_owned(), NatsVersion::minor);
+        Fault::new(Reason::NimsforestNoServer, message).with_remedy(format!(
+            "download nats-server {version} from https://github.com/nats-io/nats-server/releases and run `sudo install \
+             -D nats-server {path}`; the agent then continues automatically"
+        ))
+    };
+    if !binary.exists() {
+        return Err(unsuitable(format!(
+            "a forest of one or two nodes needs a nats-server, but {path} does not exist"
+        )));
     }
 
-    /// Persists the embedded NATS server version that the running NimsForest reports.
-    pub fn record_reported(&self, version: NatsVersion) -> Result<(), Fault> {
-        let Some(file) = file_fingerprint(&self.binary) else { return Ok(()) };
-        self.state_file.write(&ReportedEmbeddedNatsVersion { version, file })
+    match embedded.zip(versions.version_of(binary, &NatsServerEngine)?) {
+        Some((embedded, server)) if !embedded.has_same_minor(server) => Err(unsuitable(format!(
+            "{} embeds NATS server {embedded}, but {path} is version {server}: it must be a {} release",
+            settings.engine.binary.display(),
+            embedded.minor()
+        ))),
+        _ => Ok(()),
     }
-
-    /// Returns the NATS server version embedded in NimsForest, or `None` if it is unknown until NimsForest has run.
-    /// This call blocks.
-    pub fn version(&self) -> Option<NatsVersion> {
-        let from_build_info = self.versions.version_of(&self.binary, &NimsforestEngine).unwrap_or_default();
-        let recorded = || {
-            self.state_file
-                .read()
-                .filter(|recorded| file_fingerprint(&self.binary).as_ref() == Some(&recorded.file))
-        };
-        from_build_info.or_else(|| recorded().map(|recorded| recorded.version))
-    }
-
-    /// Checks that the nats-server `standby_binary` is suitable as a standby server, which runs in NimsForest's place.
-    /// An unknown version passes. This call blocks.
-    ///
-    /// # Errors
-    /// Fails with `nimsforest_no_server` if it is missing or the minor versions differ, with `engine_not_executable` if
-    /// `--version` times out, and with `engine_unsupported` if NimsForest embeds a server that is too old.
-    pub fn check_standby(&self, standby_binary: &Path) -> Result<(), Fault> {
-        self.check_standby_with_reported(None, standby_binary)
-    }
-
-    /// Checks that the nats-server `standby_binary` matches the server embedded in NimsForest. `reported` is a version
-    /// that a running NimsForest has just reported, which is used if no other is known.
-    pub fn check_standby_with_reported(
-        &self,
-        reported: Option<NatsVersion>,
-        standby_binary: &Path,
-    ) -> Result<(), Fault> {
-        let embedded = self.version().or(reported);
-        let unsuitable = |message: String| {
-            Fault::new(Reason::NimsforestNoServer, message)
-                .with_remedy(standby_remedy(embedded, standby_binary))
-        };
-        if !standby_binary.exists() {
-            let path = standby_binary.display();
-            return Err(unsuitable(format!(
-                "NimsForest needs a standby nats-server, but {path} does not exist"
-            )));
-        }
-
-        let server = self.versions.version_of(standby_binary, &NatsServerEngine)?;
-        let Some(embedded) = embedded else { return Ok(()) };
-        embedded.require_supported(self.binary.display())?;
-        let Some(server) = server else { return Ok(()) };
-        if embedded.has_same_minor(server) {
-            return Ok(());
-        }
-
-        let minor = embedded.minor();
-        let message = format!(
-            "{} embeds NATS server {embedded}, but the standby server {} is version {server}: the standby \
-             server must be a {minor} release",
-            self.binary.display(),
-            standby_binary.display()
-        );
-        Err(unsuitable(message))
-    }
-}
-
-/// Returns the remedy for an unsuitable standby server at `path`, given NimsForest's embedded version if it is known.
-fn standby_remedy(embedded: Option<NatsVersion>, path: &Path) -> String {
-    let version =
-        embedded.map_or("of the minor version that NimsForest embeds".to_owned(), NatsVersion::minor);
-    format!(
-        "download nats-server {version} from https://github.com/nats-io/nats-server/releases and run `sudo install -D \
-         nats-server {}`; the agent then continues automatically",
-        path.display()
-    )
-}
-
-fn file_fingerprint(path: &Path) -> Option<String> {
-    use std::os::unix::fs::MetadataExt as _;
-
-    let metadata = fs::metadata(path).ok()?;
-    Some(format!("{} {} {}.{}", metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec()))
 }
 
 #[cfg(test)]
@@ -171,7 +91,7 @@ mod tests {
     use crate::servers::engine::configured_engine;
 
     #[test]
-    fn standby_nats_server_must_match_the_minor_version_embedded_in_the_nimsforest_binary() {
+    fn nats_server_must_match_the_minor_version_embedded_in_the_nimsforest_binary() {
         let dir = tempfile::tempdir().unwrap();
         let temp_path = |name: &str| dir.path().join(name);
         let text = format!(
@@ -189,22 +109,15 @@ mod tests {
         };
         let same = server("2.12.8");
         let other = server("2.15.1");
-        let embedded = EmbeddedNatsVersionResolver::new(&settings, &BinaryVersionCache::default());
+        let check = |binary: &Path| check_compatible(&settings, &BinaryVersionCache::default(), binary);
         fs::write(temp_path("forest"), "no version info").unwrap();
-        assert_eq!((embedded.check_standby(&same), embedded.check_standby(&other)), (Ok(()), Ok(())));
-        embedded.record_reported(NatsVersion::new(2, 12, 3)).unwrap();
-        assert_eq!(embedded.check_standby(&same), Ok(()));
-        let fault = embedded.check_standby(&other).unwrap_err();
+        assert_eq!((check(&same), check(&other)), (Ok(()), Ok(())));
+
+        fs::write(temp_path("forest"), "\tgithub.com/nats-io/nats-server/v2\tv2.12.3\t").unwrap();
+        assert_eq!(check(&same), Ok(()));
+        let fault = check(&other).unwrap_err();
         assert_eq!(fault.reason, Reason::NimsforestNoServer);
         assert!(fault.message.contains("2.12.3") && fault.remedy().contains("2.12 "), "{fault}");
-        // The recorded version does not apply to a replaced binary.
-        fs::write(temp_path("next"), "\tgithub.com/nats-io/nats-server/v2\tv2.15.0\t").unwrap();
-        fs::rename(temp_path("next"), temp_path("forest")).unwrap();
-        assert_eq!(embedded.check_standby(&other), Ok(()));
-        assert!(embedded.check_standby(&same).is_err());
-        fs::write(temp_path("next"), "\tgithub.com/nats-io/nats-server/v2\tv2.11.4\t").unwrap();
-        fs::rename(temp_path("next"), temp_path("forest")).unwrap();
-        assert_eq!(embedded.check_standby(&same).unwrap_err().reason, Reason::EngineUnsupported);
     }
 
     #[test]

@@ -285,7 +285,7 @@ fn memory_size() -> u64 {
 
 /// Returns the `jetstream` section that applies to the engine's next start.
 fn configured_jetstream_section(settings: &AgentSettings) -> JetStreamSection {
-    // A standby server syncs every message. `jetstream.sync` is the interval for the embedded server alone.
+    // A nats-server beside NimsForest syncs every message. `jetstream.sync` is the interval for the embedded server alone.
     if EngineProperties::of(settings).has_standby_server {
         return JetStreamSection::default();
     }

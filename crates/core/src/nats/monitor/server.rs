@@ -163,10 +163,6 @@ pub struct ConnzEntry {
     pub authorized_user: String,
     /// Number of messages that the client has sent.
     pub in_msgs: u64,
-    /// Number of messages that the client has been sent.
-    pub out_msgs: usize,
-    /// The subjects to which the client subscribes. The list is empty unless the request has set `subs`.
-    pub subscriptions_list: Vec<String>,
     /// Its subscriptions with their counters. The list is empty unless the request has set `subs=detail`.
     pub subscriptions_list_detail: Vec<SubscriptionDetail>,
 }

@@ -62,7 +62,7 @@ impl BalancePlan {
 
         if !options.leaders_only {
             for stream in &inventory.streams {
-                if let Some(cause) = obstacle_to_copy(inventory, stream) {
+                if let Some(cause) = obstacle_to_copy(inventory, stream, options) {
                     plan.left_alone.entry(stream.name.clone()).or_insert_with(|| cause.to_owned());
                 }
             }
@@ -199,8 +199,13 @@ fn obstacle_to_any_change(
 }
 
 /// Returns why `stream` may not get a new replica, although its leader may change.
-fn obstacle_to_copy(inventory: &StreamInventory, stream: &InventoryStream) -> Option<&'static str> {
-    // A move never finishes between 2.12.8 and 2.15.1. Other levels can differ permanently, as NimsForest's does.
+fn obstacle_to_copy(
+    inventory: &StreamInventory,
+    stream: &InventoryStream,
+    options: BalanceOptions<'_>,
+) -> Option<&'static str> {
+    let replicas = stream.replication.replicas.len();
+    // A move never finishes between 2.12.8 and 2.15.1.
     if inventory.replica_protocol() == ReplicaProtocol::Mixed {
         Some("only some servers have been upgraded to 2.15")
     } else if stream.settings.as_ref()?.retention == RetentionPolicy::Interest {
@@ -209,6 +214,9 @@ fn obstacle_to_copy(inventory: &StreamInventory, stream: &InventoryStream) -> Op
     } else if crate::nats::account::unqualified(&stream.name) == MQTT_RETAINED_STREAM {
         // See `findings/nats-server-loses-track-of-retained-mqtt-messages.sh`.
         Some("a server could lose track of retained MQTT messages")
+    } else if !options.nimsforest_streams.is_empty() && replicas > 1 && inventory.stores.len() > replicas + 1
+    {
+        Some("NimsForest's servers cannot be told which of several free nodes gets a replica")
     } else {
         None
     }

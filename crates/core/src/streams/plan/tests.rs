@@ -312,12 +312,12 @@ proptest! {
 }
 
 #[test]
-fn restarts_for_nimsforest_are_planned_on_the_active_node_and_its_successor() {
+fn restarts_for_nimsforest_are_planned_only_on_the_active_node() {
     // The columns are the nodes, the replicas of RIVER and those of a memory stream. NimsForest runs on n1.
     let cases: [(&str, &str, &str, ServerOperation, &[DataEffectKind]); 12] = [
         ("+++", "+++", "+..", remove(&[3]), &[Moved]),
         ("+++", "+++", ".+.", remove(&[3]), &[]),
-        ("+++", "+++", ".+.", remove(&[1]), &[Moved]),
+        ("+++", "+++", ".+.", remove(&[1]), &[]),
         ("+++", "+++", "+..", remove(&[1]), &[Moved]),
         ("++x", "++x", "+..", remove(&[3]), &[Lost]),
         ("++x", "++x", "+..", replace("n3"), &[]),
@@ -325,7 +325,7 @@ fn restarts_for_nimsforest_are_planned_on_the_active_node_and_its_successor() {
         ("++++", "+++.", "+...", remove(&[4]), &[]),
         ("++", "+.", "+.", remove(&[2]), &[]),
         ("+", "+", "+", replace("n1"), &[Moved]),
-        ("+++", "+++", "..+", restart(&[1]), &[Moved]),
+        ("+++", "+++", "..+", restart(&[1]), &[]),
         ("+++", "+++", "..+", restart(&[2]), &[]),
     ];
     for (nodes, river, replicas, operation, expected) in cases {

@@ -77,8 +77,6 @@ pub(super) struct SupervisorState {
     replaced: bool,
     /// Whether the coming exit is planned, even if another process causes it. The replacement starts immediately.
     pub(super) exit_expected: bool,
-    /// Whether the next start follows a planned change of command, and so does not count as a restart.
-    is_command_change: bool,
     exits: VecDeque<Duration>,
     healthy_since: Option<Duration>,
     has_started: bool,
@@ -95,13 +93,9 @@ pub(super) enum SupervisorEvent {
     NoCommand,
     /// The process has exited and its leftover descendants have been killed.
     Exited,
-    /// The process has exited and a different command runs next. There is no backoff, because that command has not
-    /// failed.
-    ExitedForNewCommand {
-        /// Whether the child process was stopped in order to run a different command. If so, the start does not count
-        /// as a restart.
-        planned: bool,
-    },
+    /// The process has exited and a different command runs next, or a held process follows a released one. There is no
+    /// backoff, because that has not failed.
+    ExitedForNewCommand,
     Healthy,
     Unhealthy,
     /// The cause of the child process's failure is gone, so the restart backoff ends now.
@@ -202,14 +196,8 @@ impl SupervisorState {
                 self.handle_unexpected_exit(now, limits);
                 self.move_towards_desired(now.at)
             }
-            (SupervisorEvent::ExitedForNewCommand { .. }, SupervisorPhase::Running) => {
+            (SupervisorEvent::ExitedForNewCommand, SupervisorPhase::Running) => {
                 self.record_exit(now.at, limits);
-                self.phase = SupervisorPhase::Stopped;
-                self.move_towards_desired(now.at)
-            }
-            (SupervisorEvent::ExitedForNewCommand { planned }, SupervisorPhase::Stopping { .. }) => {
-                self.is_command_change = planned;
-                self.healthy_since = None;
                 self.phase = SupervisorPhase::Stopped;
                 self.move_towards_desired(now.at)
             }
@@ -225,7 +213,10 @@ impl SupervisorState {
                 self.back_off(now, limits);
                 None
             }
-            (SupervisorEvent::Exited, SupervisorPhase::Running | SupervisorPhase::Stopping { .. }) => {
+            (
+                SupervisorEvent::Exited | SupervisorEvent::ExitedForNewCommand,
+                SupervisorPhase::Running | SupervisorPhase::Stopping { .. },
+            ) => {
                 self.healthy_since = None;
                 self.phase = SupervisorPhase::Stopped;
                 self.move_towards_desired(now.at)
@@ -285,12 +276,11 @@ impl SupervisorState {
     }
 
     fn mark_started(&mut self) {
-        self.restarts += u64::from(self.has_started && !self.is_command_change);
+        self.restarts += u64::from(self.has_started);
         self.has_started = true;
         self.ignores_sigterm = false;
         self.replaced = false;
         self.exit_expected = false;
-        self.is_command_change = false;
         self.healthy_since = None;
         self.phase = SupervisorPhase::Running;
     }

@@ -115,13 +115,11 @@ impl SupervisorTestModel {
             self.crash_loop = false;
         }
         match event {
-            SupervisorEvent::ExitedForNewCommand { .. }
-                if !matches!(self.state.phase, SupervisorPhase::Running) =>
-            {
+            SupervisorEvent::ExitedForNewCommand if !matches!(self.state.phase, SupervisorPhase::Running) => {
                 self.healthy_since = None;
             }
             SupervisorEvent::Exited if self.exit_expected && self.should_run => self.healthy_since = None,
-            SupervisorEvent::Exited | SupervisorEvent::ExitedForNewCommand { .. } if running => {
+            SupervisorEvent::Exited | SupervisorEvent::ExitedForNewCommand if running => {
                 self.exits.push(self.now);
                 let recent = |exit: &&Duration| self.now - **exit <= self.limits.crash_loop_window;
                 self.crash_loop |=
@@ -129,9 +127,9 @@ impl SupervisorTestModel {
                 self.healthy_since = None;
             }
             SupervisorEvent::Healthy if running => drop(self.healthy_since.get_or_insert(self.now)),
-            SupervisorEvent::Exited
-            | SupervisorEvent::ExitedForNewCommand { .. }
-            | SupervisorEvent::Unhealthy => self.healthy_since = None,
+            SupervisorEvent::Exited | SupervisorEvent::ExitedForNewCommand | SupervisorEvent::Unhealthy => {
+                self.healthy_since = None;
+            }
             SupervisorEvent::SetDesired(_)
             | SupervisorEvent::Spawned
             | SupervisorEvent::SpawnFailed
@@ -174,7 +172,7 @@ impl SupervisorTestModel {
             }
             SupervisorModelTestInput::ExitsForNewCommand if self.alive => {
                 self.alive = false;
-                SupervisorEvent::ExitedForNewCommand { planned: self.replaced }
+                SupervisorEvent::ExitedForNewCommand
             }
             SupervisorModelTestInput::Healthy => SupervisorEvent::Healthy,
             SupervisorModelTestInput::Unhealthy => SupervisorEvent::Unhealthy,
@@ -373,7 +371,7 @@ fn child_process_restarts_immediately_after_a_planned_exit_and_with_backoff_othe
 }
 
 #[test]
-fn changed_child_command_starts_at_once_and_counts_as_a_restart_only_after_a_crash() {
+fn changed_child_command_starts_at_once() {
     let mut model = SupervisorTestModel::new();
     for input in [
         SupervisorModelTestInput::RequestRun,
@@ -385,11 +383,10 @@ fn changed_child_command_starts_at_once_and_counts_as_a_restart_only_after_a_cra
     }
     assert_eq!(model.state.phase, SupervisorPhase::Starting);
     model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
-    assert_eq!(model.state.restarts, 0);
     model.apply_input(SupervisorModelTestInput::ExitsForNewCommand, 0.5);
     assert_eq!(model.state.phase, SupervisorPhase::Starting);
     model.apply_input(SupervisorModelTestInput::SpawnSucceeds, 0.5);
-    assert_eq!(model.state.restarts, 1);
+    assert_eq!(model.state.restarts, 2);
     model.apply_input(SupervisorModelTestInput::RequestStop, 0.5);
     model.apply_input(SupervisorModelTestInput::ExitsForNewCommand, 0.5);
     assert_eq!(model.state.phase, SupervisorPhase::Stopped);

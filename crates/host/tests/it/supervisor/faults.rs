@@ -179,7 +179,7 @@ async fn log_flood_of_100_mb_neither_fills_the_disk_nor_blocks_the_child() {
 }
 
 #[tokio::test]
-async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regular_runs() {
+async fn configured_env_values_are_redacted_from_child_logs_in_every_run() {
     let fixture = ChildProcessFixture::new("echo \"value: $KEY\"; exec sleep 1000");
     let handle = fixture.supervise();
     let command_with_key = |value: &str| {
@@ -187,11 +187,6 @@ async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regul
         let mut command = fixture.command();
         command.operator_env = env.into_boxed_slice();
         command
-    };
-    let run_once = |replace_pid, value| ChildProcessControlRequest::RunOnce {
-        replace_pid,
-        command: command_with_key(value),
-        reason: String::new(),
     };
     handle.set_desired(ChildProcessControlRequest::Run(command_with_key("first-canary")));
     let first = wait_until_running(&handle).await.cast_unsigned();
@@ -201,13 +196,9 @@ async fn configured_env_values_are_redacted_from_child_logs_in_one_off_and_regul
         }
     };
     wait_for(&handle, "the first run's output", has_line_count(1)).await;
-    handle.set_desired(run_once(first, "second-canary"));
-    wait_for(&handle, "the second run's output", has_line_count(2)).await;
-    handle.set_desired(ChildProcessControlRequest::Run(command_with_key("third-canary")));
-    handle.set_desired(ChildProcessControlRequest::Replace {
-        pid: wait_until_running(&handle).await.cast_unsigned(),
-    });
-    let status = wait_for(&handle, "the third run's output", has_line_count(3)).await;
+    handle.set_desired(ChildProcessControlRequest::Run(command_with_key("second-canary")));
+    handle.set_desired(ChildProcessControlRequest::Replace { pid: first });
+    let status = wait_for(&handle, "the second run's output", has_line_count(2)).await;
     assert!(status.log_tail.iter().all(|line| !line.contains("canary")), "{:?}", status.log_tail);
     handle.shutdown().await.unwrap();
 }

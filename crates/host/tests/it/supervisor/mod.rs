@@ -3,4 +3,5 @@
 mod adoption;
 mod faults;
 mod helper;
+mod hold;
 mod kit;

@@ -156,7 +156,9 @@ impl MoveInputs<'_> {
         let avoided = group.replicas.iter().find(|replica| self.is_avoided(&replica.node_id));
         let lacks_leader = self.goal.leader.is_some() && self.goal.leader != group.leader;
 
-        if count > target || (target == 1 && lacks_leader && avoided.is_none()) {
+        // The stream then grows until the leader has a replica.
+        let may_fetch_leader = target == 1 || self.goal.count == ReplicaCountGoal::Exactly(count);
+        if count > target || (may_fetch_leader && lacks_leader && avoided.is_none()) {
             return self.shrink_to(target.min(group.replicas.len()));
         }
         if group.replicas.len() < count && (may_grow || avoided.is_some()) {
@@ -411,12 +413,7 @@ impl MoveInputs<'_> {
                 let cause = "moving an interest stream to a given node needs nats-server 2.15 or newer";
                 return Err(MoveStep::Blocked(cause.to_owned()));
             }
-            // NimsForest's server has no tag, so it can be selected only by excluding the others.
-            let tags = match self.inventory.nimsforest_node.as_ref() == Some(destination) {
-                true => excluding(self.inventory.node_ids().filter(|node| node != destination)),
-                false => vec![node_tag(destination)],
-            };
-            return self.move_replica(from, tags);
+            return self.move_replica(from, vec![node_tag(destination)]);
         }
 
         if self.inventory.node_ids().all(|node| node != from) && replica.state == ReplicaState::Unreachable {

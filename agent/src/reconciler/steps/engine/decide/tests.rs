@@ -1,6 +1,4 @@
 use super::*;
-use crate::servers::engine::nats_server::NatsServerEngine;
-use crate::servers::engine::nimsforest::NimsforestEngine;
 
 fn launch_spec() -> ServerLaunchSpec {
     ServerLaunchSpec {
@@ -18,8 +16,7 @@ fn launch_digest() -> EngineLaunchConfigHash {
 
 fn desired_run(spec: &ServerLaunchSpec) -> DesiredEngine {
     DesiredEngine::Run(Box::new(EngineRunSpec {
-        server_spec: spec.clone(),
-        nimsforest_spec: None,
+        spec: spec.clone(),
         join_marker: None,
         releases_join_slot: false,
         expired_grants: Vec::new(),
@@ -47,31 +44,11 @@ fn decide_with(
 const RUNNING: ObservedChildProcess = ObservedChildProcess::RUNNING;
 
 #[test]
-fn reported_version_is_persisted_as_the_embedded_version_only_if_no_nats_server_reported_it() {
-    let persists_embedded_version = |server_pid| {
-        let inputs = EngineReconcileInputs {
-            now: Instant::now(),
-            child: RUNNING,
-            server_pid,
-            version: Some(NatsVersion::new(2, 12, 3)),
-            is_api_unreachable: false,
-            actual: ObservedEngineState::default(),
-        };
-        let (_, facts) =
-            decide(&inputs, &DesiredEngine::BecomeBootstrapPeer, &EngineReconcileState::default());
-        assert!(facts.iter().any(|fact| matches!(fact, EngineFactToPersist::Version(_))));
-        facts.iter().any(|fact| matches!(fact, EngineFactToPersist::EmbeddedVersion(_)))
-    };
-    assert!(persists_embedded_version(None));
-    assert!(!persists_embedded_version(RUNNING.pid));
-}
-
-#[test]
 fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_condition() {
     let fault = Fault::new(Reason::NoWitness, "none");
     let state = &mut EngineReconcileState::default();
     let [do_not_start, id_conflict] =
-        [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::IdConflict(fault)];
+        [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::StopWithFault(fault)];
     state.last_request = Some(EngineRunOrStopRequest::Run(Box::new(launch_spec())));
     assert!(matches!(
         decide_with(&do_not_start, RUNNING, state, ObservedEngineState::default()),
@@ -96,25 +73,6 @@ fn running_server_is_stopped_by_a_duplicate_node_id_but_not_by_an_unmet_start_co
             ReconcileDecision::Waiting(_)
         ));
     }
-}
-
-/// A launch options hash recorded from the wrong server's command would report a pending restart forever.
-#[test]
-fn running_nimsforest_is_not_flagged_for_restart_while_its_desired_command_is_unknown() {
-    let spec = launch_spec();
-    let state = &mut EngineReconcileState::default();
-    state.last_request = Some(EngineRunOrStopRequest::Run(Box::new(spec.clone())));
-    let DesiredEngine::Run(mut run) = desired_run(&spec) else { unreachable!() };
-    assert!(run.spec_for(Some(&NimsforestEngine)).is_none() && run.spec_for(None).is_none());
-    assert!(run.spec_for(Some(&NatsServerEngine)) == Some(&spec));
-    run.nimsforest_spec = Some(spec.clone());
-    assert!(run.spec_for(Some(&NimsforestEngine)).is_some());
-    let actual = ObservedEngineState {
-        is_config_written: true,
-        launch_match: LaunchOptionsMatch::NoLaunchSpec,
-        ..ObservedEngineState::default()
-    };
-    assert!(matches!(decide_with(&desired_run(&spec), RUNNING, state, actual), ReconcileDecision::InSync(_)));
 }
 
 #[test]

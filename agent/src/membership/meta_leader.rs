@@ -1,0 +1,47 @@
+//! Finds a way to the meta leader's system account: a local server with a user in it, or else a route to the leader.
+
+use std::net::SocketAddr;
+
+use forest_jetstream::client::NatsClient;
+use forest_jetstream::error::{NatsResult, NatsServerRequestError};
+use forest_jetstream::meta_leader::MetaLeaderClient;
+
+use crate::config::AgentSettings;
+use crate::node::{ObservedClusterMember, ObservedShare, SystemAccountEndpoint};
+use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
+
+/// Returns a client for requests to the meta leader.
+///
+/// # Errors
+/// Fails if the local server refuses the connection, or if a route is needed and no leader is known.
+pub async fn connect(
+    settings: &AgentSettings,
+    observed: &ObservedClusterMember,
+) -> NatsResult<MetaLeaderClient> {
+    if let Some(SystemAccountEndpoint { address, key, .. }) = observed.system_account_endpoint(settings) {
+        let nats = NatsClient::connect_as(address, Some(&key), OPERATION_REQUEST_TIMEOUT).await?;
+        return Ok(MetaLeaderClient::Login(nats));
+    }
+
+    let group = observed.cluster.view.meta_group.as_ref();
+    let address = group.and_then(|group| route_address(settings, &observed.share, &group.leader));
+    let no_leader = || NatsServerRequestError::new("request to the meta leader", "no leader is known");
+    address.map(MetaLeaderClient::Route).ok_or_else(no_leader)
+}
+
+/// Returns the address at which `server`, an engine or another node's witness, accepts routes.
+pub fn route_address(settings: &AgentSettings, share: &ObservedShare, server: &str) -> Option<SocketAddr> {
+    if server == settings.node.as_str() {
+        return Some(settings.listen.cluster);
+    }
+    let peers = share.peers();
+    let peer = |node: &str| peers.peers.iter().find(|peer| peer.id.as_str() == node);
+    if let Some(peer) = peer(server) {
+        return Some(peer.cluster_addr());
+    }
+
+    let record = share.cluster_record()?;
+    let retiring = record.leaving.iter().flat_map(|leaving| &leaving.witness);
+    let witness = record.witness.iter().chain(retiring).find(|witness| witness.name == server)?;
+    Some(SocketAddr::new(peer(&witness.node)?.address.ip(), settings.witness_listen().cluster.port()))
+}

@@ -291,7 +291,8 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
     let observed_value = base_result.observed_value;
     let warn = |fault: &Fault| HealthCheckResult::warn(fault, observed_value, probe.finished_at);
     if let Some(cause) = &probe.proxy_error {
-        return warn(&Fault::new(Reason::EnginePortTaken, format!("cannot listen for clients on {cause}")));
+        let fault = Fault::new(Reason::EnginePortTaken, format!("cannot listen for clients on {cause}"));
+        return HealthCheckResult::fail(&fault, observed_value, probe.finished_at);
     }
     if inputs
         .observed

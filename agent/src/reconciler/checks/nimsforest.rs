@@ -41,7 +41,9 @@ pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<HealthCh
     }
     let engine_fault = failed_step_fault(inputs, ReconcileStepName::Engine)
         .filter(|fault| fault.reason != Reason::NimsforestPreparingStore);
-    let fault = observed.engine.store_load.fault().or(engine_fault);
+    let no_witness = failed_step_fault(inputs, ReconcileStepName::Witness)
+        .filter(|fault| fault.reason == Reason::NimsforestNoServer);
+    let fault = observed.engine.store_load.fault().or(engine_fault).or(no_witness);
     if let Some(fault) = fault.or_else(|| repeated_failure_fault(&inputs.observed.nimsforest)) {
         return Some(HealthCheckResult::fail(&fault, observed_value, now));
     }

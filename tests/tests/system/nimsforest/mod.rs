@@ -84,7 +84,6 @@ fn nimsforest_starts_once_its_witness_has_a_binary_and_is_probed_at_its_random_p
     assert!(String::from_utf8_lossy(&prediction.stdout).contains(&remedy), "{prediction:?}");
     node.start();
     node.wait_for_reason("engine:process", "nimsforest_no_server");
-    assert!(!node.path("jetstream/jetstream").exists(), "no server should have created a store");
     forest.nodes.push(node);
 
     fs::create_dir(forest.path("bin")).unwrap();

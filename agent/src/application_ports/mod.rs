@@ -1,10 +1,10 @@
 //! The sockets of the TLS ports, the webhook port and port 80, which stay open while the agent re-executes itself.
 //!
 //! ```text
-//!   stop accepting ──► let requests finish ──► exec, with the sockets ──► the next agent accepts what has queued up
+//!   let slow requests finish ──► stop accepting ──► let the others finish ──► exec, with the sockets
 //! ```
 //!
-//! The kernel queues new connections in the meantime, so a sender that never retries notices only a delay.
+//! The kernel queues new connections until the next agent accepts them, so a sender that never retries notices only a delay.
 
 pub mod balancer_check;
 pub mod inheritance;
@@ -32,9 +32,9 @@ pub enum ApplicationPortKind {
 }
 
 impl ApplicationPortKind {
-    /// Returns the time that open connections get to finish. An idle one takes all of it, and new ones wait meanwhile, so
+    /// Returns the time after which an idle connection is cut. New ones wait meanwhile, so
     /// the sum must leave room for the exec within the ten seconds that GitHub waits.
-    fn grace_period(self) -> Duration {
+    fn idle_time(self) -> Duration {
         match self {
             Self::Tls => Duration::from_secs(3),
             Self::Http => Duration::from_secs(1),
@@ -97,8 +97,7 @@ impl ApplicationPorts {
         }
     }
 
-    /// Stops accepting on all ports, and returns when their connections have finished or have been cut. That takes at
-    /// most four seconds.
+    /// Stops accepting on all ports, and returns when their connections have finished or have been cut.
     pub async fn stop_accepting(&self, disposal: SocketDisposal) {
         for kind in [ApplicationPortKind::Tls, ApplicationPortKind::Http] {
             let request = self.stop_request(kind);
@@ -163,12 +162,17 @@ impl ApplicationPort {
             never = connections.accept(&listener, &serve) => match never {},
         };
         if disposal == Some(SocketDisposal::Keep) {
+            let slow_requests = connections.wait_for_current_requests();
+            tokio::select! {
+                () = slow_requests => {}
+                never = connections.accept(&listener, &serve) => match never {},
+            }
             ports.idle_sockets.lock().push(listener.into_std()?);
         } else {
             drop(listener);
         }
 
-        connections.close(kind.grace_period()).await;
+        connections.close(kind.idle_time()).await;
         drop(stop);
         std::future::pending().await
     }
@@ -219,6 +223,26 @@ mod tests {
 
         assert_eq!(rest.unwrap(), 7);
         assert_eq!(echo(&mut waiting).await.unwrap(), 7);
+    }
+
+    #[tokio::test]
+    async fn request_that_outlasts_the_idle_time_is_not_cut() {
+        let ports = ApplicationPorts::default();
+        let port = ports.open(ApplicationPortKind::Http, (Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let mut client = TcpStream::connect(port.address()).await.unwrap();
+        tokio::spawn(port.serve(|AcceptedConnection { mut stream, activity, .. }| async move {
+            activity.record_request(std::time::Instant::now());
+            stream.write_u8(0).await.unwrap();
+            let byte = stream.read_u8().await.unwrap();
+            stream.write_u8(byte).await.unwrap();
+        }));
+        client.read_u8().await.unwrap();
+
+        let mut stop = Box::pin(ports.stop_accepting(SocketDisposal::Keep));
+        timeout(ApplicationPortKind::Http.idle_time() * 3 / 2, &mut stop).await.unwrap_err();
+
+        assert_eq!(echo(&mut client).await.unwrap(), 7);
+        stop.await;
     }
 
     #[tokio::test]

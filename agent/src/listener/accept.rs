@@ -5,9 +5,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use forest_basics::wait::Poller;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
-use tokio::time::timeout;
 
 use super::conn_limit::{ConnActivity, ConnLimiter, ConnLimits, Eviction, EvictionCounts};
 
@@ -16,6 +16,12 @@ const LISTEN_BACKLOG: u32 = 4096;
 
 /// Delay after an accept error that may be a temporary shortage of resources.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum wait for a request while the port still accepts. It is the time that the upload of a webhook may take.
+const SLOW_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum wait for the requests once the port has stopped accepting. It is the time for which a webhook may be held.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Binds `address` without listening, so that no client can connect yet.
 pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
@@ -100,19 +106,37 @@ impl ConnectionTasks {
         }
     }
 
-    /// Waits for the connections to end, and cuts those that are still open after `grace_period`.
-    pub async fn close(mut self, grace_period: Duration) {
-        let finish = async { while self.tasks.join_next().await.is_some() {} };
-        if timeout(grace_period, finish).await.is_err() {
-            self.tasks.shutdown().await;
+    /// Returns a future that waits for the requests that are now in progress. Connections can be accepted meanwhile.
+    pub fn wait_for_current_requests(&self) -> impl Future<Output = ()> + use<> {
+        let mut requests: Vec<_> = self.limiter.activities().map(|(_, it)| it.follow_request()).collect();
+        async move {
+            let poller = Poller::new(SLOW_REQUEST_TIMEOUT, CLOSE_POLL_INTERVAL);
+            loop {
+                requests.retain(|is_in_progress| is_in_progress());
+                if requests.is_empty() || !poller.pause().await {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Waits for the connections to end, and cuts each one that has been idle for `idle_time`.
+    pub async fn close(mut self, idle_time: Duration) {
+        let poller = Poller::new(CLOSE_TIMEOUT, CLOSE_POLL_INTERVAL);
+        loop {
+            self.remove_all_finished();
+            for (id, _) in self.limiter.activities().filter(|(_, activity)| activity.is_idle_for(idle_time)) {
+                self.handles[id].abort();
+            }
+            if self.tasks.is_empty() || !poller.pause().await {
+                return self.tasks.shutdown().await;
+            }
         }
     }
 
     /// Closes a connection if `port` is full.
     async fn make_room(&mut self, port: u16) {
-        while let Some(finished) = self.tasks.try_join_next_with_id() {
-            self.remove_finished(finished);
-        }
+        self.remove_all_finished();
 
         if let Some(Eviction { key, had_request }) = self.limiter.select_eviction(Instant::now()) {
             if let Some(handle) = self.handles.get(&key) {
@@ -128,6 +152,12 @@ impl ConnectionTasks {
         // Wait until the evicted connection has released its descriptor.
         while self.tasks.len() >= self.limits.max_total {
             let Some(finished) = self.tasks.join_next_with_id().await else { break };
+            self.remove_finished(finished);
+        }
+    }
+
+    fn remove_all_finished(&mut self) {
+        while let Some(finished) = self.tasks.try_join_next_with_id() {
             self.remove_finished(finished);
         }
     }

@@ -90,6 +90,18 @@ impl ConnActivity {
         }
     }
 
+    /// Returns whether the client has neither waited for a response nor got one for `duration`.
+    pub(super) fn is_idle_for(&self, duration: Duration) -> bool {
+        let state = self.0.lock();
+        !state.has_request && state.since.elapsed() >= duration
+    }
+
+    /// Returns a check of whether the request that is now in progress still is.
+    pub(super) fn follow_request(&self) -> impl Fn() -> bool + use<> {
+        let (state, now) = (Arc::downgrade(&self.0), Instant::now());
+        move || state.upgrade().map(|state| *state.lock()).is_some_and(|it| it.has_request && it.since <= now)
+    }
+
     /// Records that bytes were sent to the client.
     pub fn record_response(&self, now: Instant) {
         *self.0.lock() = ActivityState { has_request: false, since: now };
@@ -159,6 +171,10 @@ impl<K: Copy + Eq + Hash> ConnLimiter<K> {
         });
         let (_, eviction) = candidates.min_by_key(|(rank, _)| *rank)?;
         Some(eviction)
+    }
+
+    pub(super) fn activities(&self) -> impl Iterator<Item = (&K, &ConnActivity)> {
+        self.connections.iter().map(|(key, (_, activity))| (key, activity))
     }
 
     /// Records a new connection.

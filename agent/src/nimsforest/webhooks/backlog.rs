@@ -19,6 +19,7 @@ use forest_jetstream::error::NatsResult;
 use forest_jetstream::leadership::{GroupName, LeaderMover};
 use tokio::sync::{Notify, watch};
 
+use super::deliver::LocalDeliverer;
 use super::relay::{WebhookRelay, connect};
 use super::store::{self, StoredWebhookCounts, StoredWebhookState, StoredWebhookSubject};
 use crate::nimsforest::queue;
@@ -43,6 +44,7 @@ pub(super) struct WebhookBacklog<'a> {
     pub(super) server: SocketAddr,
     pub(super) observed: &'a watch::Receiver<ObservedNodeState>,
     pub(super) handle: &'a WebhookHandle,
+    pub(super) local: &'a LocalDeliverer,
 }
 
 /// The result of one attempt to deliver a stored request.
@@ -79,6 +81,7 @@ impl WebhookBacklog<'_> {
                     }
                     let waited = waiting_since.map(|since| since.elapsed()).unwrap_or_default();
                     self.handle.set_stored_faults(describe_stored(&counts, waited));
+                    self.drop_excess(&nats, &counts).await;
                 }
 
                 // A command may be moving replicas and leaders itself.
@@ -90,8 +93,20 @@ impl WebhookBacklog<'_> {
         }
     }
 
+    /// Makes room in the sources that have refused requests, and counts the drops. The next round repeats what fails.
+    async fn drop_excess(&self, nats: &NatsClient, counts: &StoredWebhookCounts) {
+        for (source, _) in counts.keys().filter(|(_, state)| state.park_cause() == Some(ParkCause::Refused)) {
+            if let Some(accepted_at) = self.handle.last_acceptance(source)
+                && let Ok(count @ 1..) = store::drop_excess(nats, source, accepted_at).await
+            {
+                tracing::warn!(source, count, "dropped refused webhooks to make room");
+                self.observed.borrow().nimsforest.queue.update(|ledger| ledger.dropped_webhooks += count);
+            }
+        }
+    }
+
     async fn deliver(&self, found_waiting: &Notify) -> ! {
-        let relay = WebhookRelay::new(self.server, self.handle.clone());
+        let relay = WebhookRelay::new(self.server, self.handle.clone()).with_local(self.local.clone());
         let mut client = CachedNatsClient::default();
         loop {
             found_waiting.notified().await;

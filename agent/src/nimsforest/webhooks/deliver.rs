@@ -1,6 +1,7 @@
 //! The active node's part: it admits the requests of all nodes, and passes them to NimsForest's own webhook port.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -37,20 +38,24 @@ const IDLE_CONNECTION_TTL: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The connections over which requests arrive and are passed on.
-#[derive(Clone)]
-struct WebhookDeliverer {
-    nats: NatsClient,
+/// The webhook port of the NimsForest that is operational on this node.
+pub(super) struct NimsforestPort {
     http: reqwest::Client,
-    webhooks: SocketAddr,
+    address: SocketAddr,
+    /// The limit of its server.
+    max_payload: usize,
     counter: ResponseCounter,
 }
+
+/// That port, while there is one. Clones share the state.
+pub(super) type LocalDeliverer = watch::Sender<Option<Arc<NimsforestPort>>>;
 
 /// Counts NimsForest's responses by their source. Only the active node sees those to the requests of all nodes.
 #[derive(Clone)]
 pub(super) struct ResponseCounter {
     pub(super) sources: watch::Receiver<WebhookSources>,
     pub(super) queue: EventQueueHandle,
+    pub(super) handle: WebhookHandle,
 }
 
 impl ResponseCounter {
@@ -58,6 +63,9 @@ impl ResponseCounter {
         let path = target.split_once('?').map_or(target, |(path, _)| path);
         if let Some(source) = self.sources.borrow().find(method, path) {
             self.queue.record_response(source, status);
+            if status.is_success() {
+                self.handle.record_acceptance(source);
+            }
         }
     }
 }
@@ -66,12 +74,12 @@ impl ResponseCounter {
 pub(super) async fn deliver(
     server: SocketAddr,
     webhooks: SocketAddr,
-    handle: &WebhookHandle,
     counter: &ResponseCounter,
+    local: &LocalDeliverer,
 ) -> ! {
     let poller = Poller::without_timeout(RETRY_INTERVAL);
     loop {
-        let Err(err) = serve_offers(server, dial_address(webhooks), handle, counter).await;
+        let Err(err) = serve_offers(server, dial_address(webhooks), counter, local).await;
         tracing::debug!(%err, "failed to receive webhooks; retrying");
         poller.pause().await;
     }
@@ -80,8 +88,8 @@ pub(super) async fn deliver(
 async fn serve_offers(
     server: SocketAddr,
     webhooks: SocketAddr,
-    handle: &WebhookHandle,
     counter: &ResponseCounter,
+    local: &LocalDeliverer,
 ) -> anyhow::Result<!> {
     let http = http::client_builder(ProxyPolicy::Direct, TrustRoots::Empty)
         .timeout(NIMSFOREST_TIMEOUT)
@@ -89,7 +97,9 @@ async fn serve_offers(
         .build()?;
     let nats = NatsClient::connect(server, CONNECT_TIMEOUT).await?;
     let mut offers = nats.client().subscribe(OFFER_SUBJECT).await?;
-    let deliverer = WebhookDeliverer { nats, http, webhooks, counter: counter.clone() };
+    let max_payload = nats.client().server_info().max_payload;
+    let port = Arc::new(NimsforestPort { http, address: webhooks, max_payload, counter: counter.clone() });
+    local.send_replace(Some(Arc::clone(&port)));
 
     let mut admitted = JoinSet::new();
     loop {
@@ -97,14 +107,14 @@ async fn serve_offers(
         let Some(reply) = offer.reply else { continue };
 
         while admitted.try_join_next().is_some() {}
-        let Some(running) = handle.admit().filter(|_| admitted.len() < MAX_ADMITTED_REQUESTS) else {
-            deliverer.nats.client().publish(reply, Bytes::new()).await?;
+        let Some(running) = counter.handle.admit().filter(|_| admitted.len() < MAX_ADMITTED_REQUESTS) else {
+            nats.client().publish(reply, Bytes::new()).await?;
             continue;
         };
 
-        let deliverer = deliverer.clone();
+        let (nats, port) = (nats.clone(), Arc::clone(&port));
         admitted.spawn(async move {
-            if let Err(err) = deliverer.serve_request(reply).await {
+            if let Err(err) = serve_request(&nats, &port, reply).await {
                 tracing::debug!(%err, "failed to relay a webhook");
             }
             drop(running);
@@ -112,17 +122,24 @@ async fn serve_offers(
     }
 }
 
-impl WebhookDeliverer {
-    /// Accepts the offer with the reply subject `offer_reply`, and returns once the server has taken the response.
-    async fn serve_request(&self, offer_reply: Subject) -> anyhow::Result<()> {
-        let client = self.nats.client();
-        let subject = format!("{REQUEST_SUBJECT_PREFIX}{:032x}", rand::random::<u128>());
-        let mut requests = client.subscribe(subject.clone()).await?;
-        client.publish(offer_reply, subject.into()).await?;
+/// Accepts the offer with the reply subject `offer_reply`, and returns once the server has taken the response.
+async fn serve_request(nats: &NatsClient, port: &NimsforestPort, offer_reply: Subject) -> anyhow::Result<()> {
+    let client = nats.client();
+    let subject = format!("{REQUEST_SUBJECT_PREFIX}{:032x}", rand::random::<u128>());
+    let mut requests = client.subscribe(subject.clone()).await?;
+    client.publish(offer_reply, subject.into()).await?;
 
-        let request = timeout(ADMISSION_TTL, requests.next()).await?.context("the connection was closed")?;
-        let reply = request.reply.context("the request has no reply subject")?;
-        let response = match self.call_nimsforest(&request.payload).await {
+    let request = timeout(ADMISSION_TTL, requests.next()).await?.context("the connection was closed")?;
+    let reply = request.reply.context("the request has no reply subject")?;
+    client.publish(reply, port.call(&request.payload).await.into()).await?;
+    nats.round_trip(CONNECT_TIMEOUT).await?;
+    Ok(())
+}
+
+impl NimsforestPort {
+    /// Sends a relayed request, and returns the relayed response. That is empty if NimsForest has certainly not got it.
+    pub(super) async fn call(&self, message: &Bytes) -> Vec<u8> {
+        match self.call_nimsforest(message).await {
             Ok(response) => response,
             Err(err) if err.downcast_ref().is_some_and(reqwest::Error::is_connect) => Vec::new(),
             Err(err) => {
@@ -132,17 +149,13 @@ impl WebhookDeliverer {
                     "NimsForest did not respond, but may have accepted the request\n",
                 )
             }
-        };
-
-        client.publish(reply, response.into()).await?;
-        self.nats.round_trip(CONNECT_TIMEOUT).await?;
-        Ok(())
+        }
     }
 
     async fn call_nimsforest(&self, message: &Bytes) -> anyhow::Result<Vec<u8>> {
         let (head, body) = decode::<RelayedRequestHead>(message).context("the request is invalid")?;
         let method: Method = head.method.parse()?;
-        let request = self.http.request(method.clone(), webhook_url(self.webhooks, &head.target)?);
+        let request = self.http.request(method.clone(), webhook_url(self.address, &head.target)?);
         let response = request.headers(head.headers.to_header_map()).body(body.clone()).send().await;
         // The path of a webhook can be its only secret.
         let response = response.map_err(reqwest::Error::without_url)?;
@@ -154,8 +167,7 @@ impl WebhookDeliverer {
             http::read_body(response, MAX_BODY_BYTES).await.ok().context("the response is incomplete")?;
 
         if status == StatusCode::INTERNAL_SERVER_ERROR
-            && let Some((status, cause)) =
-                explain_failure(&body, &text, self.nats.client().server_info().max_payload)
+            && let Some((status, cause)) = explain_failure(&body, &text, self.max_payload)
         {
             return Ok(own_response(status, cause));
         }

@@ -1,6 +1,7 @@
 //! The HTTP service on every node. It holds each request until the active node admits it, or until it has been stored.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -31,6 +32,8 @@ pub(super) const HOLD_TIMEOUT: Duration = Duration::from_secs(9);
 const STORE_AFTER: Duration = Duration::from_secs(3);
 /// Time for which a request is offered between two attempts to store it.
 const STORE_INTERVAL: Duration = Duration::from_millis(250);
+/// Time that a request gets for being stored after a server error, even if that has come at the end of its hold.
+const LATE_STORE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum time for receiving a body.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time from the first byte of a request to its response. It exceeds the sum of the timeouts of its stages.
@@ -59,6 +62,8 @@ struct WebhookForwarder {
     sources: watch::Receiver<WebhookSources>,
     handle: WebhookHandle,
     budget: BodyBudget,
+    /// Whether the last request was stored. The next one then does not wait for NimsForest.
+    is_storing: AtomicBool,
 }
 
 /// Returns the HTTP service.
@@ -70,7 +75,8 @@ pub(super) fn router(
     owner: WebhookService,
 ) -> Router {
     let budget = BodyBudget::new(MAX_BUFFERED_BYTES);
-    let forwarder = WebhookForwarder { relay, intake, sources, handle, budget };
+    let forwarder =
+        WebhookForwarder { relay, intake, sources, handle, budget, is_storing: AtomicBool::new(false) };
     let service = Router::new().fallback(forward).with_state(Arc::new(forwarder));
     service.layer(map_response_with_state(owner, close_unusable_connection))
 }
@@ -116,22 +122,33 @@ impl WebhookForwarder {
         }
     }
 
-    /// Offers `message` and tries to store it in turn. Each begins only once the other has certainly failed, so
-    /// NimsForest never gets it both ways.
+    /// Offers `message` and tries to store it in turn. Each begins only once the other has failed. After a server
+    /// error, NimsForest may have it already, but a sender that never retries would otherwise lose it.
     async fn send_or_store(
         &self,
         source: &str,
         message: &Bytes,
         deadline: Instant,
     ) -> Result<Response, OwnResponse> {
-        let mut store_at = Instant::now() + STORE_AFTER;
+        let is_storing = self.is_storing.load(Ordering::Relaxed);
+        let mut store_at = Instant::now() + if is_storing { STORE_INTERVAL } else { STORE_AFTER };
         while store_at < deadline {
             if let Some(response) = self.relay.send(message, store_at).await {
+                self.is_storing.store(false, Ordering::Relaxed);
+                let deadline = deadline.max(Instant::now() + LATE_STORE_TIMEOUT);
+                if response.status().is_server_error()
+                    && self.intake.store(source, message, deadline).await == StoreOutcome::Stored
+                {
+                    return Ok(STORED.into_response());
+                }
                 return Ok(response);
             }
 
             match self.intake.store(source, message, deadline).await {
-                StoreOutcome::Stored => return Ok(STORED.into_response()),
+                StoreOutcome::Stored => {
+                    self.is_storing.store(true, Ordering::Relaxed);
+                    return Ok(STORED.into_response());
+                }
                 StoreOutcome::Unconfirmed => return Err(UNCONFIRMED),
                 StoreOutcome::QuotaReached => {
                     return self.relay.send(message, deadline).await.ok_or(OVERLOADED);

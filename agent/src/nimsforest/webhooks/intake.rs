@@ -1,5 +1,6 @@
 //! Stores a request that no NimsForest has taken, on the node that has accepted it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +13,14 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::relay::connect;
-use super::store::{self, StoredWebhookSubject};
+use super::store::{self, SourceUsage, StoredWebhookSubject};
 use crate::config::AgentSettings;
 use crate::node::ObservedNodeState;
 
 /// Maximum time until a request is sent to the stream. After that, NimsForest gets another chance to take it.
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a reading of the used room serves. A source can exceed its quota by what other nodes store meanwhile.
+const USAGE_TTL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of an attempt to store a request.
@@ -37,13 +40,14 @@ pub(super) enum StoreOutcome {
 pub(super) struct WebhookIntake {
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedNodeState>,
-    /// Locked from the check of the quota until the request is stored, so a node exceeds it by at most one request.
     client: Mutex<CachedNatsClient>,
+    /// The room that each source has used, and the time of that reading. What this node has admitted since is added.
+    usage: Mutex<BTreeMap<String, (Instant, SourceUsage)>>,
 }
 
 impl WebhookIntake {
     pub(super) fn new(settings: Arc<AgentSettings>, observed: watch::Receiver<ObservedNodeState>) -> Self {
-        Self { settings, observed, client: Mutex::default() }
+        Self { settings, observed, client: Mutex::default(), usage: Mutex::default() }
     }
 
     /// Returns whether the forest is large enough to keep a request through the death of a node.
@@ -54,31 +58,31 @@ impl WebhookIntake {
     /// Tries to store `message` for `source`, and returns by `deadline`.
     pub(super) async fn store(&self, source: &str, message: &Bytes, deadline: Instant) -> StoreOutcome {
         let subject = StoredWebhookSubject::waiting(source, message.len());
-        let prepare = async {
-            let mut client = self.client.lock().await;
-            let has_room = store::has_room_for(&self.connect(&mut client).await?, &subject).await.ok()?;
-            Some((client, has_room))
-        };
-        let prepared = timeout_at(deadline.min(Instant::now() + PREPARATION_TIMEOUT), prepare).await;
-        let Ok(Some((mut client, has_room))) = prepared else { return StoreOutcome::Unavailable };
+        let prepared =
+            timeout_at(deadline.min(Instant::now() + PREPARATION_TIMEOUT), self.reserve(&subject)).await;
+        let Ok(Some(has_room)) = prepared else { return StoreOutcome::Unavailable };
         if !has_room {
             return StoreOutcome::QuotaReached;
         }
         let Some(sealed) = self.seal(message) else { return StoreOutcome::Unavailable };
 
-        let publish = self.publish(&mut client, &subject, sealed);
-        timeout_at(deadline, publish).await.unwrap_or(StoreOutcome::Unconfirmed)
+        timeout_at(deadline, self.publish(&subject, sealed)).await.unwrap_or(StoreOutcome::Unconfirmed)
+    }
+
+    /// Takes room for a request with `subject`, and returns whether there was any. Returns `None` if that is unknown.
+    async fn reserve(&self, subject: &StoredWebhookSubject) -> Option<bool> {
+        let mut by_source = self.usage.lock().await;
+        if by_source.get(&subject.source).is_none_or(|(read_at, _)| read_at.elapsed() >= USAGE_TTL) {
+            let usage = store::usage_of(&self.connect().await?, &subject.source).await.ok()?;
+            by_source.insert(subject.source.clone(), (Instant::now(), usage));
+        }
+        by_source.get_mut(&subject.source).map(|(_, usage)| usage.admit(subject))
     }
 
     /// Repeats the request under one id until it is stored, unless the first attempt has certainly failed.
-    async fn publish(
-        &self,
-        client: &mut CachedNatsClient,
-        subject: &StoredWebhookSubject,
-        sealed: Bytes,
-    ) -> StoreOutcome {
+    async fn publish(&self, subject: &StoredWebhookSubject, sealed: Bytes) -> StoreOutcome {
         let id = format!("{:032x}", rand::random::<u128>());
-        let Some(nats) = self.connect(client).await else { return StoreOutcome::Unavailable };
+        let Some(nats) = self.connect().await else { return StoreOutcome::Unavailable };
         match store::add(&nats, subject, &id, sealed.clone()).await {
             Ok(()) => return StoreOutcome::Stored,
             Err(err) if err.cause == NatsRequestErrorCause::NoResponders => return StoreOutcome::Unavailable,
@@ -88,7 +92,7 @@ impl WebhookIntake {
         let poller = Poller::without_timeout(RETRY_INTERVAL);
         loop {
             poller.pause().await;
-            if let Some(nats) = self.connect(client).await
+            if let Some(nats) = self.connect().await
                 && store::add(&nats, subject, &id, sealed.clone()).await.is_ok()
             {
                 return StoreOutcome::Stored;
@@ -97,12 +101,12 @@ impl WebhookIntake {
     }
 
     /// Connects to the engine's own port, because the client port is closed while its server catches up.
-    async fn connect(&self, client: &mut CachedNatsClient) -> Option<NatsClient> {
+    async fn connect(&self) -> Option<NatsClient> {
         let server = {
             let observed = self.observed.borrow();
             observed.nimsforest.client_address(&self.settings, &observed.engine)?
         };
-        connect(client, server).await
+        connect(&mut *self.client.lock().await, server).await
     }
 
     fn seal(&self, message: &[u8]) -> Option<Bytes> {

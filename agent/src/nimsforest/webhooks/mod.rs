@@ -11,8 +11,8 @@
 //!
 //! The request travels over the cluster's routes, so it needs no further port and no knowledge of which node is active. It
 //! waits in memory while no NimsForest is operational. After a few seconds it is stored instead, and takes the same path
-//! later. A request that may have reached NimsForest is neither sent again nor stored, and one that may have been stored
-//! is sent only from there.
+//! later. A request that may have reached NimsForest is not sent again, but it is stored after a server error. One that
+//! may have been stored is sent only from there.
 //!
 //! The agents check no signature, because the rules differ between NimsForest's builds.
 //! A forest that has shrunk below three nodes only delivers.
@@ -45,7 +45,7 @@ use forest_host::own_thread::run_on_own_thread;
 use tokio::sync::watch;
 
 use self::backlog::WebhookBacklog;
-use self::deliver::ResponseCounter;
+use self::deliver::{LocalDeliverer, ResponseCounter};
 use self::intake::WebhookIntake;
 use self::relay::WebhookRelay;
 use self::sources::WebhookSources;
@@ -93,10 +93,11 @@ impl WebhookService {
             async move {
                 let handle = service.observed.borrow().nimsforest.webhooks.clone();
                 let (sources_tx, sources) = watch::channel(WebhookSources::default());
+                let local = LocalDeliverer::default();
                 tokio::select! {
                     never = service.follow_sources(&sources_tx) => match never {},
-                    never = service.accept_webhooks(&handle, sources.clone()) => match never {},
-                    () = service.deliver_webhooks(&handle, sources) => {}
+                    never = service.accept_webhooks(&handle, sources.clone(), &local) => match never {},
+                    () = service.deliver_webhooks(&handle, sources, &local) => {}
                 }
             }
         };
@@ -104,8 +105,17 @@ impl WebhookService {
     }
 
     /// Delivers webhooks whenever NimsForest is operational here. Returns when the reconciler exits.
-    async fn deliver_webhooks(&self, handle: &WebhookHandle, sources: watch::Receiver<WebhookSources>) {
-        let counter = ResponseCounter { sources, queue: self.observed.borrow().nimsforest.queue.clone() };
+    async fn deliver_webhooks(
+        &self,
+        handle: &WebhookHandle,
+        sources: watch::Receiver<WebhookSources>,
+        local: &LocalDeliverer,
+    ) {
+        let counter = ResponseCounter {
+            sources,
+            queue: self.observed.borrow().nimsforest.queue.clone(),
+            handle: handle.clone(),
+        };
         let mut status_updates = self.status_updates.clone();
         loop {
             let target = self.delivery_target();
@@ -114,9 +124,9 @@ impl WebhookService {
                     return std::future::pending().await;
                 };
                 let node = self.settings.node.as_str();
-                let backlog = WebhookBacklog { node, server, observed: &self.observed, handle };
+                let backlog = WebhookBacklog { node, server, observed: &self.observed, handle, local };
                 tokio::select! {
-                    never = deliver::deliver(server, webhooks, handle, &counter) => never,
+                    never = deliver::deliver(server, webhooks, &counter, local) => never,
                     never = backlog.run() => never,
                 }
             };
@@ -131,6 +141,7 @@ impl WebhookService {
                 never = deliver => match never {},
                 result = target_changed => if result.is_err() { return },
             }
+            local.send_replace(None);
             handle.set_stored_faults(StoredWebhookFaults::default());
         }
     }
@@ -182,9 +193,14 @@ impl WebhookService {
     }
 
     /// Listens on the webhook address, and follows changes of the variable that sets it.
-    async fn accept_webhooks(&self, handle: &WebhookHandle, sources: watch::Receiver<WebhookSources>) -> ! {
+    async fn accept_webhooks(
+        &self,
+        handle: &WebhookHandle,
+        sources: watch::Receiver<WebhookSources>,
+        local: &LocalDeliverer,
+    ) -> ! {
         let poller = self.settings_poller();
-        let relay = WebhookRelay::new(self.settings.listen.client, handle.clone());
+        let relay = WebhookRelay::new(self.settings.listen.client, handle.clone()).with_local(local.clone());
         let intake = WebhookIntake::new(Arc::clone(&self.settings), self.observed.clone());
         let app = forward::router(relay, intake, sources, handle.clone(), self.clone());
         handle.start_counting_responses();

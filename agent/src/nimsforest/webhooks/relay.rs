@@ -1,7 +1,8 @@
 //! The accepting node's side of the [exchange](super::message): it waits until the active node admits a request, and
-//! then sends it there once.
+//! then sends it there once. The active node calls NimsForest without that exchange.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::client::RequestErrorKind;
@@ -10,10 +11,10 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use forest_basics::wait::Poller;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::deliver::NIMSFOREST_TIMEOUT;
+use super::deliver::{LocalDeliverer, NIMSFOREST_TIMEOUT, NimsforestPort};
 use super::message::{OFFER_SUBJECT, REQUEST_SUBJECT_PREFIX, RelayedResponseHead, decode};
 use crate::node::nimsforest::webhooks::{RunningWebhook, WebhookHandle};
 
@@ -22,6 +23,8 @@ const RESPONSE_TIMEOUT: Duration = NIMSFOREST_TIMEOUT.saturating_add(Duration::f
 /// Timeout for connecting to the local server, and for the reply to an offer.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 const OFFER_INTERVAL: Duration = Duration::from_millis(20);
+/// Number of requests that a node offers or sends at a time. The active node admits those of two.
+const MAX_RELAYED_REQUESTS: usize = 32;
 
 const NO_RESPONSE: (StatusCode, &str) =
     (StatusCode::GATEWAY_TIMEOUT, "the active node did not respond, but may have accepted the request\n");
@@ -33,6 +36,9 @@ pub(super) struct WebhookRelay {
     server: SocketAddr,
     handle: WebhookHandle,
     client: Mutex<CachedNatsClient>,
+    local: LocalDeliverer,
+    /// Taken from the first offer until the response, in the order of arrival.
+    places: Semaphore,
     /// Locked by the one held request that repeats its offer, so that the others cause no traffic.
     offer_turn: Mutex<()>,
     /// Wakes the held requests when an offer has been accepted.
@@ -41,10 +47,15 @@ pub(super) struct WebhookRelay {
 
 /// The active node's permission to send it one request.
 struct Admission {
-    nats: NatsClient,
-    subject: String,
+    route: Route,
     /// Keeps this node's server from stopping before the response has arrived.
     _running: RunningWebhook,
+}
+
+enum Route {
+    Local(Arc<NimsforestPort>),
+    /// A connection, and the subject for this request.
+    Remote(Box<NatsClient>, String),
 }
 
 impl WebhookRelay {
@@ -54,14 +65,22 @@ impl WebhookRelay {
             server,
             handle,
             client: Mutex::default(),
+            local: LocalDeliverer::default(),
+            places: Semaphore::new(MAX_RELAYED_REQUESTS),
             offer_turn: Mutex::default(),
             offer_accepted: Notify::new(),
         }
     }
 
+    /// Returns the relay with a shortcut for the time in which NimsForest is operational on this node.
+    pub(super) fn with_local(self, local: LocalDeliverer) -> Self {
+        Self { local, ..self }
+    }
+
     /// Offers `message` until `deadline`, and at least once. Returns `None` only if it is certain that NimsForest has not
     /// received it.
     pub(super) async fn send(&self, message: &Bytes, deadline: Instant) -> Option<Response> {
+        let _place = timeout_at(deadline, self.places.acquire()).await.ok()?;
         let poller = Poller::with_deadline(deadline, OFFER_INTERVAL);
         loop {
             let admission = self.wait_for_admission(deadline).await?;
@@ -100,6 +119,10 @@ impl WebhookRelay {
     /// Makes one offer, unless this node holds its requests.
     async fn offer(&self) -> Option<Admission> {
         let running = self.handle.admit()?;
+        if let Some(port) = self.local.borrow().clone() {
+            return Some(Admission { route: Route::Local(port), _running: running });
+        }
+
         let connecting = async { connect(&mut *self.client.lock().await, self.server).await };
         let nats = timeout(OFFER_TIMEOUT, connecting).await.ok()??;
 
@@ -109,7 +132,7 @@ impl WebhookRelay {
         if !subject.starts_with(REQUEST_SUBJECT_PREFIX) {
             return None;
         }
-        Some(Admission { nats, subject, _running: running })
+        Some(Admission { route: Route::Remote(Box::new(nats), subject), _running: running })
     }
 }
 
@@ -125,15 +148,21 @@ pub(super) async fn connect(client: &mut CachedNatsClient, server: SocketAddr) -
 impl Admission {
     /// Sends `message` to the active node. Returns `None` only if it is certain that NimsForest has not received it.
     async fn send(self, message: Bytes) -> Option<Response> {
-        let request = async_nats::Request::new().payload(message).timeout(Some(RESPONSE_TIMEOUT));
-        match self.nats.client().send_request(self.subject.clone(), request).await {
-            Ok(reply) if reply.payload.is_empty() => None,
-            Ok(reply) => {
-                Some(decode_response(&reply.payload).unwrap_or_else(|| INVALID_RESPONSE.into_response()))
+        let reply = match &self.route {
+            Route::Local(port) => port.call(&message).await.into(),
+            Route::Remote(nats, subject) => {
+                let request = async_nats::Request::new().payload(message).timeout(Some(RESPONSE_TIMEOUT));
+                match nats.client().send_request(subject.clone(), request).await {
+                    Ok(reply) => reply.payload,
+                    Err(err) if err.kind() == RequestErrorKind::NoResponders => return None,
+                    Err(_) => return Some(NO_RESPONSE.into_response()),
+                }
             }
-            Err(err) if err.kind() == RequestErrorKind::NoResponders => None,
-            Err(_) => Some(NO_RESPONSE.into_response()),
+        };
+        if reply.is_empty() {
+            return None;
         }
+        Some(decode_response(&reply).unwrap_or_else(|| INVALID_RESPONSE.into_response()))
     }
 }
 

@@ -25,6 +25,7 @@ use forest_core::output::EventState;
 use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult};
+use jiff::Timestamp;
 use serde_json::json;
 
 use super::message::{RelayedRequestHead, decode};
@@ -34,8 +35,11 @@ use crate::servers::engine::nimsforest::stream_names::WEBHOOK_STREAM;
 const SUBJECT_PREFIX: &str = "_FOREST_AGENT.webhook.stored.";
 /// The unit in which sizes are counted. Rounding up to it also limits the number of a source's requests.
 const BLOCK_BYTES: usize = 4 << 10;
-/// The room for the waiting and the refused requests of one source.
-const QUOTA_BLOCKS: usize = (64 << 20) / BLOCK_BYTES;
+/// The room for the waiting requests of one source. Small ones get as much again, which large junk therefore cannot take.
+const QUOTA_BLOCKS: u64 = (64 << 20) / BLOCK_BYTES as u64;
+const SMALL_REQUEST_BLOCKS: u64 = (64 << 10) / BLOCK_BYTES as u64;
+/// The room of its refused requests above which the oldest may be dropped. Beyond twice as much, they take from the quota.
+const REFUSED_BLOCKS: u64 = QUOTA_BLOCKS / 2;
 /// The time for which a refused request is kept, as a value of the header `Nats-TTL`.
 const REFUSED_TTL: &str = "24h";
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -78,7 +82,7 @@ impl fmt::Display for StoredWebhookState {
 pub(in crate::nimsforest) struct StoredWebhookSubject {
     pub(in crate::nimsforest) source: String,
     pub(in crate::nimsforest) state: StoredWebhookState,
-    blocks: usize,
+    blocks: u64,
 }
 
 impl StoredWebhookSubject {
@@ -91,7 +95,7 @@ impl StoredWebhookSubject {
         Self {
             source: source.to_owned(),
             state: StoredWebhookState::Waiting,
-            blocks: bytes.div_ceil(BLOCK_BYTES),
+            blocks: bytes.div_ceil(BLOCK_BYTES) as u64,
         }
     }
 
@@ -117,6 +121,26 @@ impl fmt::Display for StoredWebhookSubject {
             StoredWebhookState::Unreadable => "refused.unreadable".to_owned(),
         };
         write!(f, "{SUBJECT_PREFIX}{}.{state}.{}", const_hex::encode(&self.source), self.blocks)
+    }
+}
+
+/// The blocks that the requests of one source take.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct SourceUsage {
+    waiting: u64,
+    refused: u64,
+}
+
+impl SourceUsage {
+    /// Counts a new request with `subject`, and returns `true`, if there is room for it.
+    pub(super) fn admit(&mut self, subject: &StoredWebhookSubject) -> bool {
+        let quota = if subject.blocks <= SMALL_REQUEST_BLOCKS { 2 * QUOTA_BLOCKS } else { QUOTA_BLOCKS };
+        let has_room =
+            self.waiting + self.refused.saturating_sub(2 * REFUSED_BLOCKS) + subject.blocks <= quota;
+        if has_room {
+            self.waiting += subject.blocks;
+        }
+        has_room
     }
 }
 
@@ -156,11 +180,36 @@ pub(super) async fn create(nats: &NatsClient) -> NatsResult<()> {
     nats.stream_request("STREAM.CREATE", WEBHOOK_STREAM, None, &config).await.map(drop)
 }
 
-/// Returns whether the quota of its source leaves room for a request with `subject`.
-pub(super) async fn has_room_for(nats: &NatsClient, subject: &StoredWebhookSubject) -> NatsResult<bool> {
-    let counts = count_by_subject(nats, &const_hex::encode(&subject.source)).await?;
-    let used: u64 = counts.iter().map(|(subject, count)| subject.blocks as u64 * count).sum();
-    Ok(used + subject.blocks as u64 <= QUOTA_BLOCKS as u64)
+pub(super) async fn usage_of(nats: &NatsClient, source: &str) -> NatsResult<SourceUsage> {
+    let mut usage = SourceUsage::default();
+    for (subject, count) in count_by_subject(nats, &const_hex::encode(source)).await? {
+        match subject.state {
+            StoredWebhookState::Waiting => usage.waiting += subject.blocks * count,
+            _ => usage.refused += subject.blocks * count,
+        }
+    }
+    Ok(usage)
+}
+
+/// Drops the oldest refused requests of `source` while they take too much room, and returns their number. Any of them may
+/// be real and have met a wrong secret, so only those go that were refused before the source accepted one at `accepted_at`.
+pub(super) async fn drop_excess(nats: &NatsClient, source: &str, accepted_at: Timestamp) -> NatsResult<u64> {
+    let mut used = usage_of(nats, source).await?.refused;
+    let filter = format!("{SUBJECT_PREFIX}{}.refused.>", const_hex::encode(source));
+    let (mut next_seq, mut count) = (1, 0);
+    while used > REFUSED_BLOCKS
+        && let Some(message) = store(nats).read(&filter, next_seq, 1).await?.pop()
+        && message.time < accepted_at
+    {
+        next_seq = message.seq + 1;
+        let subject = StoredWebhookSubject::parse(&message.subject);
+        if let Some(subject) = subject.filter(|it| it.state.park_cause() == Some(ParkCause::Refused)) {
+            delete(nats, &message).await;
+            used = used.saturating_sub(subject.blocks);
+            count += 1;
+        }
+    }
+    Ok(count)
 }
 
 /// Counts the requests. A forest that has never had three nodes has no stream for them.
@@ -219,6 +268,18 @@ pub(super) async fn park(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn junk_leaves_room_for_small_requests_while_it_waits_and_for_all_once_it_is_refused() {
+        let [large, small] = [640 << 10, 200].map(|bytes| StoredWebhookSubject::waiting("shop", bytes));
+        let mut usage = SourceUsage::default();
+        while usage.admit(&large) {}
+        let junk = usage.waiting;
+
+        assert!((0..16_000).all(|_| usage.admit(&small)));
+        assert!(SourceUsage { waiting: 0, refused: junk }.admit(&large));
+        assert!(!SourceUsage { waiting: 0, refused: 3 * QUOTA_BLOCKS }.admit(&small));
+    }
 
     #[test]
     fn subjects_of_stored_requests_keep_their_format() {

@@ -51,6 +51,7 @@ pub struct EventLedger {
     pub pauses: BTreeMap<String, TreePause>,
     pub components: BTreeMap<String, ComponentResults>,
     pub refusals: BTreeMap<String, SourceRefusals>,
+    pub dropped_webhooks: u64,
     pub last_failure: Option<NimsforestFailure>,
 }
 
@@ -63,6 +64,7 @@ impl Default for EventLedger {
             pauses: BTreeMap::new(),
             components: BTreeMap::new(),
             refusals: BTreeMap::new(),
+            dropped_webhooks: 0,
             last_failure: None,
         }
     }

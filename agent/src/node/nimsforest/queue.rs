@@ -378,6 +378,7 @@ impl EventQueueHandle {
             finished: Some(*totals),
             components: state.ledger.components.clone(),
             refusing_sources: state.ledger.refusals.clone(),
+            dropped_webhooks: state.ledger.dropped_webhooks,
             ..report
         }
     }

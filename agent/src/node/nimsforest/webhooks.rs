@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_host::log_repeats::RepeatedLogFilter;
+use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -52,6 +53,8 @@ pub struct WebhookHandle {
     listen_fault: watch::Sender<Option<Fault>>,
     stored_faults: watch::Sender<StoredWebhookFaults>,
     responses: watch::Sender<ResponseHistory>,
+    /// The time at which NimsForest on this node last accepted a request, by source.
+    acceptances: watch::Sender<BTreeMap<String, Timestamp>>,
 }
 
 impl WebhookHandle {
@@ -99,6 +102,16 @@ impl WebhookHandle {
 
     pub fn set_stored_faults(&self, faults: StoredWebhookFaults) {
         self.stored_faults.send_replace(faults);
+    }
+
+    pub fn record_acceptance(&self, source: &str) {
+        self.acceptances.send_modify(|times| {
+            times.insert(source.to_owned(), Timestamp::now());
+        });
+    }
+
+    pub fn last_acceptance(&self, source: &str) -> Option<Timestamp> {
+        self.acceptances.borrow().get(source).copied()
     }
 
     /// Makes [`Self::response_counts`] list the usual statuses before they occur.

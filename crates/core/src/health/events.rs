@@ -31,6 +31,9 @@ pub struct NimsforestEventsReport {
     /// The sources whose latest requests NimsForest has all refused, by name. Only the active node reports them.
     #[serde(default)]
     pub refusing_sources: BTreeMap<String, SourceRefusals>,
+    /// Number of refused webhooks that were dropped early, to make room. Only the active node reports it.
+    #[serde(default)]
+    pub dropped_webhooks: u64,
     /// Number of waiting events on which NimsForest is working on this node.
     pub unfinished: u64,
     /// The unplanned exits of the last ten minutes that this node knows of, oldest first.
@@ -146,10 +149,13 @@ impl<'a> ApplicationSummary<'a> {
         })
     }
 
-    /// Returns a sentence for each source whose latest requests were all refused.
+    /// Returns a sentence for each source whose latest requests were all refused, and one for dropped requests.
     pub fn describe_refusals(self) -> impl Iterator<Item = String> {
         let sources = self.active.into_iter().flat_map(|events| &events.refusing_sources);
-        sources.map(|(source, refusals)| refusals.describe(source))
+        let dropped = self.active.map(|events| events.dropped_webhooks).filter(|count| *count > 0);
+        let describe_drops =
+            |count| format!("dropped {} early, to make room", format_count(count, "refused webhook"));
+        sources.map(|(source, refusals)| refusals.describe(source)).chain(dropped.map(describe_drops))
     }
 }
 

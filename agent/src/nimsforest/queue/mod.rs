@@ -12,6 +12,7 @@
 //! The [`feeder`] runs one loop for each tree. All lasting state is in streams, so after any stop the next run begins
 //! with the oldest event. [`conversion`] gives a stream of release 0.1 this form.
 
+mod batch_log;
 pub(crate) mod conversion;
 pub(crate) mod exits;
 pub(super) mod feeder;

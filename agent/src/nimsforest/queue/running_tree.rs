@@ -6,25 +6,22 @@ use std::time::Duration;
 use anyhow::Context as _;
 use async_nats::{Request, Subscriber};
 use forest_basics::wait::Poller;
-use forest_host::supervisor::LogRotationHold;
 use futures::future::try_join_all;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
+use super::batch_log::BatchLog;
 use super::feeder::{Completion, FedProcess};
 use super::store::{EventStore, StoredEvent};
 use super::tree::{Attempt, Leaf, RESCAN_INTERVAL, Tree};
 use super::{NOTICE_PREFIX, QUEUED_PREFIX, history, parked};
-use crate::host::state_file::StateFileKind;
 use crate::nimsforest::internals::completion::{CompletionTracker, WorkStatus};
 use crate::nimsforest::internals::trail::{Trail, Verdict};
 use crate::nimsforest::internals::wiring::Reach;
 use crate::nimsforest::internals::{self, ConnectionLost, Sampler};
 use crate::node::nimsforest::event_life::{Ending, EventFailure};
 use crate::node::nimsforest::outage::{NeededService, Outage, OutageKind};
-use crate::node::nimsforest::queue::BatchProgress;
-use crate::servers::engine::log_cursor::LogCursor;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Limits of the time between two reads of the log.
@@ -32,8 +29,6 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between samples while the log lacks outcomes. Each one stops NimsForest for some milliseconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Time for which a batch postpones the rotation of the log. A longer one logs too seldom to lose a line in it.
-const ROTATION_DELAY: Duration = Duration::from_secs(2);
 /// The free space without which the log counts as full.
 const MIN_LOG_ROOM_BYTES: u64 = 1 << 20;
 
@@ -289,47 +284,6 @@ fn full_log() -> Verdict {
         Outage { service: NeededService::Log, kind: OutageKind::Unavailable, error: None },
         String::new(),
     )
-}
-
-/// The part of NimsForest's log that begins with a batch.
-struct BatchLog<'a> {
-    process: &'a FedProcess<'a>,
-    tree: &'a str,
-    cursor: LogCursor,
-    opened_at: Instant,
-    rotation_hold: Option<LogRotationHold>,
-}
-
-impl<'a> BatchLog<'a> {
-    async fn open(process: &'a FedProcess<'a>, tree: &'a str) -> Self {
-        let rotation_hold = Some(process.log_filter.rotation.hold().await);
-        let path = StateFileKind::Logs.path(&process.context.settings).join("engine.log");
-        let cursor = LogCursor::at_end(process.pid, &path).await;
-        Self { process, tree, cursor, opened_at: Instant::now(), rotation_hold }
-    }
-
-    fn record_progress(&self, trail: &Trail<'_>) {
-        let progress = if trail.is_complete() { BatchProgress::Logged } else { BatchProgress::Incomplete };
-        self.process.queue.record_progress(self.tree, progress);
-    }
-
-    /// Adds the new lines to `trail`, and records the progress that they show. No line is lost if this is cancelled.
-    async fn read_into(&mut self, trail: &mut Trail<'_>) {
-        self.rotation_hold.take_if(|_| self.opened_at.elapsed() >= ROTATION_DELAY);
-        loop {
-            let lines = self.cursor.take_lines().await;
-            let mut has_advanced = false;
-            for line in lines.lines() {
-                has_advanced |= trail.read(line, &self.process.log_filter.redactor);
-            }
-            if has_advanced {
-                self.record_progress(trail);
-            }
-            if lines.is_empty() {
-                return;
-            }
-        }
-    }
 }
 
 /// Copies of the leaves with which the work could resume after an outage.

@@ -1,5 +1,6 @@
 //! Command-line arguments that several commands share. Arguments of a single command are in that command's file.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use forest_basics::binary_location::BinaryLocation;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::time;
 use forest_basics::version::NatsVersion;
+use forest_core::nimsforest::copies::NimSpec;
 use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN, MachineProviderKind};
 
 use crate::error::CliError;
@@ -75,6 +77,9 @@ pub struct EngineEnvAndFileArgs {
     /// refers to; repeatable
     #[arg(long = "file", value_name = "FILE")]
     pub files: Vec<PathBuf>,
+    /// The settings of the nims in those files, which only a spec has.
+    #[arg(skip)]
+    pub nims: BTreeMap<String, NimSpec>,
 }
 
 /// The `--timeout` option, which limits the wait for nodes to become healthy.

@@ -1,6 +1,6 @@
 //! The HTTPS APIs of Anthropic and Telegram, as far as a bot needs them, on their own host in the simulated cloud.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ pub const API_KEY: &str = "sk-ant-canary";
 pub const BOT_TOKEN: &str = "123456:canary-token";
 /// The chat of the bot's owner.
 pub const OWNER_CHAT: &str = "424242";
-/// A question with this word takes three seconds.
-pub const SLOW_WORD: &str = "SLOWLY";
+/// A question with this word takes three seconds. Any other number works too.
+pub const SLOW_WORD: &str = "DELAY=3";
 
 const HOSTNAMES: [&str; 2] = ["api.anthropic.com", "api.telegram.org"];
 const WEBHOOK_PORTS: [u16; 4] = [443, 80, 88, 8443];
@@ -63,6 +63,16 @@ impl ChatServices {
     /// Panics without root.
     #[must_use]
     pub fn start(cloud: &SimulatedCloud) -> Self {
+        Self::start_behind(|server| TlsFront::start(cloud, &HOSTNAMES, server))
+    }
+
+    /// Starts the services for programs whose `HTTPS_PROXY` is the address of `proxy`.
+    #[must_use]
+    pub fn start_as_proxy(proxy: TcpListener) -> Self {
+        Self::start_behind(|server| TlsFront::start_as_proxy(proxy, &HOSTNAMES, server))
+    }
+
+    fn start_behind(start_front: impl FnOnce(SocketAddr) -> TlsFront) -> Self {
         let state = SharedState::default();
         let app = Router::new()
             .route("/v1/messages", post(create_message))
@@ -72,8 +82,7 @@ impl ChatServices {
 
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to listen");
         listener.set_nonblocking(true).expect("failed to configure the listener");
-        let front =
-            TlsFront::start(cloud, &HOSTNAMES, listener.local_addr().expect("the listener has no address"));
+        let front = start_front(listener.local_addr().expect("the listener has no address"));
         front.runtime.spawn(async { axum::serve(tokio::net::TcpListener::from_std(listener)?, app).await });
         Self { front, state }
     }
@@ -113,9 +122,8 @@ async fn create_message(
     }
 
     let prompt = request["messages"][0]["content"].as_str().unwrap_or_default();
-    if prompt.contains(SLOW_WORD) {
-        tokio::time::sleep(Duration::from_secs(3)).await;
-    }
+    let seconds = prompt.split_whitespace().find_map(|word| word.strip_prefix("DELAY=")?.parse().ok());
+    tokio::time::sleep(Duration::from_secs_f64(seconds.unwrap_or(0.0))).await;
 
     lock(&state).prompts.push(prompt.to_owned());
     let template: Option<Value> = prompt.lines().rev().find_map(|line| line.parse().ok());

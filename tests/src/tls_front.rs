@@ -8,6 +8,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio_rustls::TlsAcceptor;
@@ -39,14 +40,28 @@ impl TlsFront {
             project.add_record_set(zone, "@", "AAAA", &address.to_string());
         }
 
+        Self::serve(cloud.network().listen(host, (address, 443)), false, hostnames, server)
+    }
+
+    /// Like [`Self::start`], for clients that ask `listener` for a tunnel, as they would an HTTP proxy.
+    #[must_use]
+    pub fn start_as_proxy(listener: std::net::TcpListener, hostnames: &[&str], server: SocketAddr) -> Self {
+        Self::serve(listener, true, hostnames, server)
+    }
+
+    fn serve(
+        listener: std::net::TcpListener,
+        is_proxy: bool,
+        hostnames: &[&str],
+        server: SocketAddr,
+    ) -> Self {
         let dir = TempDir::with_prefix("tls.").expect("failed to create a directory");
         let ca = ExternalCa::create(dir.path());
         ca.issue_for_all(hostnames.iter().map(ToString::to_string).collect(), 89);
         let acceptor = load_acceptor(dir.path()).expect("failed to load the certificate");
 
-        let listener = cloud.network().listen(host, (address, 443));
         let runtime = Runtime::new().expect("failed to create a tokio runtime");
-        runtime.spawn(serve(listener, acceptor, server));
+        runtime.spawn(serve(listener, is_proxy, acceptor, server));
         Self { ca_file: ca.ca_file(), runtime, _dir: dir }
     }
 }
@@ -62,15 +77,24 @@ fn load_acceptor(dir: &Path) -> anyhow::Result<TlsAcceptor> {
 
 async fn serve(
     listener: std::net::TcpListener,
+    is_proxy: bool,
     acceptor: TlsAcceptor,
     server: SocketAddr,
 ) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let listener = TcpListener::from_std(listener)?;
     loop {
-        let handshake = acceptor.accept(listener.accept().await?.0);
+        let (mut socket, _) = listener.accept().await?;
+        let acceptor = acceptor.clone();
         tokio::spawn(async move {
-            let mut client = handshake.await?;
+            if is_proxy {
+                let mut head = Vec::new();
+                while !head.ends_with(b"\r\n\r\n") {
+                    head.push(socket.read_u8().await?);
+                }
+                socket.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await?;
+            }
+            let mut client = acceptor.accept(socket).await?;
             let mut upstream = TcpStream::connect(server).await?;
             tokio::io::copy_bidirectional(&mut client, &mut upstream).await
         });

@@ -410,7 +410,8 @@ impl ApplyOperation<'_> {
         if let Some(location) = engine.binary {
             binaries.set_engine(engine.kind, location);
         }
-        let launch_options = EngineEnvAndFileArgs { env: engine.env, env_file: None, files: engine.files };
+        let launch_options =
+            EngineEnvAndFileArgs { env: engine.env, env_file: None, files: engine.files, nims: engine.nims };
         let inputs =
             NewForestInputs { launch_options, accept_exposure: self.args.accept_exposure, lost: None };
         change.plant(self.spec.clone(), &inputs).await

@@ -88,6 +88,7 @@ impl ExportSpecArgs {
             }
             None => observed.document.engine_files.clone(),
         };
+        spec.engine.nims = files.nims();
         if self.dir.is_some() {
             spec.engine.files = files.iter().map(|(path, _)| Path::new(FILES_DIR).join(path)).collect();
         }

@@ -14,6 +14,7 @@ use forest_core::nimsforest::diff::{diff_config, diff_text, secrets_in_config};
 use forest_core::signed_document::{EngineVariable, ForestDocument};
 use forest_core::spec::engine_files::EngineFiles;
 use forest_core::spec::server_config::ServerConfigState;
+use forest_core::streams::format_count;
 
 use crate::error::CliError;
 use crate::plan::summary::{ChangeAction, PlannedChange};
@@ -118,7 +119,7 @@ pub(crate) fn last_good(document: &ForestDocument) -> FileDeployment {
     })
 }
 
-/// Returns a line for each file that is added, changed or removed.
+/// Returns a line for each file that is added, changed or removed, and for each nim with other settings.
 pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec<PlannedChange> {
     let digest = |text: &str| Sha256::digest(text).hex_prefix(6);
     let mut changes = Vec::new();
@@ -134,6 +135,20 @@ pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec
         let removal =
             PlannedChange::new(ChangeAction::Remove, path, "neither forest.yaml nor the spec names it");
         changes.push(PlannedChange { requires_prune: false, ..removal });
+    }
+
+    let (old_nims, nims) = (before.nims(), after.nims());
+    for name in old_nims.keys().chain(nims.keys()).collect::<BTreeSet<_>>() {
+        let spec = nims.get(name).cloned().unwrap_or_default();
+        if spec != old_nims.get(name).cloned().unwrap_or_default() {
+            let order = match &spec.order_by {
+                Some(field) => format!(", in order for each {field}"),
+                None if spec.count() > 1 => ", in any order".to_owned(),
+                None => String::new(),
+            };
+            let detail = format!("works on {} at once{order}", format_count(spec.count() as u64, "event"));
+            changes.push(PlannedChange::new(ChangeAction::Change, format!("engine.nims.{name}"), detail));
+        }
     }
     changes
 }

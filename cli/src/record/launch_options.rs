@@ -8,7 +8,9 @@ mod variables;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use forest_basics::sanitize;
 use forest_basics::secret::Secret;
+use forest_core::nimsforest::copies::NimSpec;
 use forest_core::spec::engine_files::EngineFiles;
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +50,21 @@ pub fn restart_instructions(
     )
 }
 
+/// Returns `files` with the settings of the `nims`.
+///
+/// # Errors
+/// Fails with `usage` if they do not suit each other.
+pub(crate) fn with_nims(
+    files: EngineFiles,
+    nims: &BTreeMap<String, NimSpec>,
+) -> Result<EngineFiles, CliError> {
+    let files = files.with_nims(nims);
+    match files.check_nims() {
+        Ok(()) => Ok(files),
+        Err(err) => Err(CliError::usage(format!("engine.nims: {}", sanitize::line(&err.to_string())))),
+    }
+}
+
 /// The engine environment variables and files that a command read from its arguments, including values and file
 /// contents.
 #[derive(Debug, Clone, Default)]
@@ -71,6 +88,7 @@ impl EngineEnvAndFiles {
         for (path, text) in files.iter() {
             guard.check_file(path, text.as_bytes())?;
         }
+        let files = if files.is_empty() { files } else { with_nims(files, &args.nims)? };
         Ok(Self { values, files, origins })
     }
 

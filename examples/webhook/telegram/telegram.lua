@@ -11,8 +11,6 @@ function process(input)
     return nil
   end
 
-  -- A nim passes on nothing but the model's answer, so reply.lua takes the chat from here. The agent gives this tree its
-  -- next message only when the work for this one has ended.
-  os.setenv("CURRENT_CHAT", chat)
-  return { text = message.text or message.caption or "(a message without text)" }
+  -- A nim passes on nothing but the model's answer. The spec's `order_by: chat_id` adds the chat to it.
+  return { chat_id = chat, text = message.text or message.caption or "(a message without text)" }
 end

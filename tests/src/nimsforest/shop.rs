@@ -36,6 +36,9 @@ pub const VARIABLES: [(&str, &str); 3] =
 /// The part of a spec that deploys the files in the directory `shop`.
 pub const ENGINE_KEYS: &str = "engine: { kind: nimsforest, files: [shop/forest.yaml], env: [NIMSFOREST_WEBHOOK_ADDR, SHOP_SECRET, ANTHROPIC_MODEL] }";
 
+/// The field of the nim's input that names the chat.
+pub const CHAT_FIELD: &str = "message.chat.id";
+
 /// The DNS zone of [`HOSTNAME`].
 pub const ZONE: &str = "example.org";
 /// The name for which the HTTPS port has a certificate.
@@ -43,7 +46,8 @@ pub const HOSTNAME: &str = "hooks.example.org";
 
 /// The script of both trees, which is in the file `body.lua`.
 pub const SCRIPT: &str = "function process(input)\n  if input.body.slow then os.execute(\"sleep 0.1\") end\n  return input.body\nend\n";
-const REPLY_SCRIPT: &str = include_str!("../../../examples/webhook/telegram/reply.lua");
+const REPLY_SCRIPT: &str =
+    "function process(input)\n  return { platform = \"telegram\", text = input.response }\nend\n";
 
 /// Harmless lines of each kind that the agent looks for in NimsForest's log. Those that only inform come last.
 const SENDERS_LINES: [&str; 7] = [
@@ -104,6 +108,13 @@ impl Webhook {
         Self::new("/shop", &Self::payment(number).body.replacen('{', r#"{"slow":true,"#, 1))
     }
 
+    /// Returns the payment with this number, which is longer by `bytes`.
+    #[must_use]
+    pub fn padded_payment(number: u64, bytes: usize) -> Self {
+        let start = format!(r#"{{"note":"{}","#, "x".repeat(bytes));
+        Self::new("/shop", &Self::payment(number).body.replacen('{', &start, 1))
+    }
+
     /// Returns a Telegram update. In its `text`, `DELAY=SECONDS` slows the fake's nim down, `SEND_DELAY=SECONDS` slows
     /// its songbird down, and `HANG` makes the nim hang.
     #[must_use]
@@ -148,6 +159,14 @@ pub fn spec_keys() -> String {
          {ENGINE_KEYS}\n\
          clients: {{ hostnames: [{HOSTNAME}], {certificate} }}"
     )
+}
+
+/// Returns the `keys` of a spec, in which the nim has this number of `copies` if they contain [`ENGINE_KEYS`].
+#[must_use]
+pub fn with_copies(keys: &str, copies: usize) -> String {
+    let files = "files: [shop/forest.yaml],";
+    let nims = format!("{files} nims: {{ chat: {{ copies: {copies}, order_by: {CHAT_FIELD} }} }},");
+    keys.replace(files, if copies > 1 { &nims } else { files })
 }
 
 /// Returns the keys of a spec that open port 443 with certificates from `pebble`.

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use forest_basics::http::{self, ProxyPolicy, TrustRoots};
+use futures::{StreamExt as _, TryStreamExt as _};
 use rustls::client::Resumption;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
@@ -83,7 +84,29 @@ impl WebhookTransport {
         Runtime::new()?.block_on(self.send(node, webhook))
     }
 
+    /// Posts `webhooks` to `node` over this number of `connections`, which stay open.
+    ///
+    /// # Errors
+    /// Fails at the first response without a success status.
+    pub fn post_all(
+        &self,
+        node: IpAddr,
+        webhooks: impl Iterator<Item = Webhook>,
+        connections: usize,
+    ) -> anyhow::Result<()> {
+        let (client, origin) = self.client(node)?;
+        let post = async |webhook| require_success(post_with(&client, &origin, webhook).await).map(drop);
+        let posts = futures::stream::iter(webhooks).map(Ok).try_for_each_concurrent(connections, post);
+        Runtime::new()?.block_on(posts)
+    }
+
     async fn send(&self, node: IpAddr, webhook: Webhook) -> anyhow::Result<u16> {
+        let (client, origin) = self.client(node)?;
+        post_with(&client, &origin, webhook).await
+    }
+
+    /// Returns a client for `node`, and the start of its URLs.
+    fn client(&self, node: IpAddr) -> anyhow::Result<(reqwest::Client, String)> {
         let builder = http::client_builder(ProxyPolicy::Direct, TrustRoots::Empty).timeout(WEBHOOK_TIMEOUT);
         let (builder, scheme, port) = match self {
             Self::Http => (builder, "http", HTTP_PORT),
@@ -98,15 +121,19 @@ impl WebhookTransport {
             Self::Http | Self::Https(_) => format!("{}:{port}", shop::HOSTNAME),
             Self::HttpsByAddress(_) => address.to_string(),
         };
-        let mut request = client.post(format!("{scheme}://{authority}{}", webhook.path));
-        for (name, value) in &webhook.headers {
-            request = request.header(*name, value.as_bytes());
-        }
-
-        // NimsForest reads only the first header of a name.
-        let request = request.header("x-signature-256", webhook.signature()).body(webhook.body);
-        Ok(request.send().await?.status().as_u16())
+        Ok((client, format!("{scheme}://{authority}")))
     }
+}
+
+async fn post_with(client: &reqwest::Client, origin: &str, webhook: Webhook) -> anyhow::Result<u16> {
+    let mut request = client.post(format!("{origin}{}", webhook.path));
+    for (name, value) in &webhook.headers {
+        request = request.header(*name, value.as_bytes());
+    }
+
+    // NimsForest reads only the first header of a name.
+    let request = request.header("x-signature-256", webhook.signature()).body(webhook.body);
+    Ok(request.send().await?.status().as_u16())
 }
 
 fn require_success(response: anyhow::Result<u16>) -> anyhow::Result<u16> {

@@ -42,8 +42,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, timeout_at};
 
 use self::completion::{CompletionTracker, WorkStatus};
-use self::stacks::Dispatcher;
 pub(super) use self::stacks::HandlerKind;
+use self::stacks::{Dispatcher, DispatcherState};
 use self::wiring::Reach;
 
 /// The name of NimsForest's own connection.
@@ -153,6 +153,14 @@ impl Sampler {
             return Ok(sample);
         }
         self.take(Instant::now(), Some(inbox)).await
+    }
+
+    /// Returns the number of handlers that may be those of busy nims.
+    pub(super) async fn count_busy_nims(&self) -> anyhow::Result<usize> {
+        let sample = self.next(Instant::now(), &self.any_inbox).await?;
+        let may_be_nim =
+            |it: &&Dispatcher| matches!(it.state, DispatcherState::Busy(None | Some(HandlerKind::Nim)));
+        Ok(sample.dispatchers.iter().filter(may_be_nim).count())
     }
 
     async fn take(&self, begun_at: Instant, inbox: Option<&str>) -> anyhow::Result<Arc<Sample>> {

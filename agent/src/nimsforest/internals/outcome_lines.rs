@@ -57,7 +57,7 @@ pub(super) enum LineMeaning<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OutcomeLine<'a> {
     pub(super) kind: HandlerKind,
-    name: &'a str,
+    pub(super) name: &'a str,
     /// The subscription of a built-in nim, if the line shows it.
     subscription: Option<&'static str>,
     pub(super) meaning: LineMeaning<'a>,

@@ -35,6 +35,8 @@ const MAX_ERROR_CHARS: usize = 400;
 pub(in crate::nimsforest) enum Verdict {
     Finished,
     Ignored,
+    /// The agent has put off the rest of its work, because an earlier event must be tried again.
+    Deferred,
     /// A service has failed for the stage with this label.
     Outage(Outage, String),
     /// A stage has logged this error for the event, or for another message.
@@ -43,6 +45,26 @@ pub(in crate::nimsforest) enum Verdict {
     Missing,
     /// A stage has logged this error for the event.
     Failed(String),
+}
+
+impl Verdict {
+    /// Returns whether the event stays in the queue for another attempt.
+    pub(in crate::nimsforest) fn needs_retry(&self) -> bool {
+        !matches!(self, Self::Finished | Self::Ignored | Self::Failed(_))
+    }
+
+    /// Adds one stage's verdict to its `results`.
+    pub(in crate::nimsforest) fn count_in(&self, results: &mut ComponentResults) {
+        match self {
+            Self::Finished => results.succeeded += 1,
+            Self::Ignored => results.ignored += 1,
+            Self::Failed(error) => {
+                results.failed += 1;
+                results.last_error = Some(error.clone());
+            }
+            Self::Deferred | Self::Outage(..) | Self::Unclear(_) | Self::Missing => {}
+        }
+    }
 }
 
 /// One stage's work on one message.
@@ -140,7 +162,9 @@ impl<'a> Trail<'a> {
             let stage = self.stages.get(index);
             if stage.map_or((index == 0) == (line.kind == HandlerKind::Tree), |stage| line.is_from(stage)) {
                 has_advanced |= log.records.len() < self.event_count;
-                log.add(line.meaning, || describe_error(&line, stage, redactor));
+                log.add(line.meaning, || {
+                    describe_error(&line, stage.map_or("", |stage| &stage.label), redactor)
+                });
             }
         }
         has_advanced
@@ -148,7 +172,16 @@ impl<'a> Trail<'a> {
 
     /// Returns whether each stage has logged an outcome for everything that it has got.
     pub(in crate::nimsforest) fn is_complete(&self) -> bool {
-        (0..self.logs.len()).all(|index| self.logs[index].records.len() >= self.inputs(index, &[]).len())
+        let mut logging =
+            (0..self.logs.len()).filter(|index| self.stages.get(*index).is_none_or(|it| !it.is_relayed));
+        logging.all(|index| self.logs[index].records.len() >= self.inputs(index, &[]).len())
+    }
+
+    /// Records that the agent has taken a leaf for the relayed stage with this `label`.
+    pub(in crate::nimsforest) fn add_relayed(&mut self, label: &str) {
+        if let Some(index) = self.stages.iter().position(|stage| stage.label == label) {
+            self.logs[index].records.push(Record { verdict: Verdict::Finished, leaves: Vec::new() });
+        }
     }
 
     /// Returns the owners of each message that the stage `index` has got, given the `owners` of the earlier stages' records.
@@ -235,18 +268,11 @@ impl<'a> Trail<'a> {
     /// Counts the outcomes of each known stage, by its label.
     pub(in crate::nimsforest) fn results(&self) -> BTreeMap<String, ComponentResults> {
         let mut by_label = BTreeMap::new();
-        for (stage, log) in self.stages.iter().zip(&self.logs).filter(|(_, log)| !log.records.is_empty()) {
+        let stages = self.stages.iter().zip(&self.logs);
+        for (stage, log) in stages.filter(|(stage, log)| !stage.is_relayed && !log.records.is_empty()) {
             let mut results = ComponentResults::default();
             for record in &log.records {
-                match &record.verdict {
-                    Verdict::Finished => results.succeeded += 1,
-                    Verdict::Ignored => results.ignored += 1,
-                    Verdict::Failed(error) => {
-                        results.failed += 1;
-                        results.last_error = Some(error.clone());
-                    }
-                    Verdict::Outage(..) | Verdict::Unclear(_) | Verdict::Missing => {}
-                }
+                record.verdict.count_in(&mut results);
             }
             by_label.insert(stage.label.clone(), results);
         }
@@ -254,15 +280,30 @@ impl<'a> Trail<'a> {
     }
 }
 
-/// Returns the verdict that an error `line` of `stage` stands for.
-fn describe_error(line: &OutcomeLine<'_>, stage: Option<&Stage>, redactor: &Redactor) -> Verdict {
+/// Returns the verdict for the error that the copy of a nim has logged on `line`, if it has, and whether an answer follows.
+pub(in crate::nimsforest) fn find_error_of_copy(
+    line: &str,
+    copy: &str,
+    label: &str,
+    redactor: &Redactor,
+) -> Option<(Verdict, bool)> {
+    let line = OutcomeLine::parse(line).filter(|line| line.kind == HandlerKind::Nim && line.name == copy)?;
+    let has_answer = match line.meaning {
+        LineMeaning::Failed => false,
+        LineMeaning::PartlyFailed => true,
+        _ => return None,
+    };
+    Some((describe_error(&line, label, redactor), has_answer))
+}
+
+/// Returns the verdict that an error `line` of the stage with this `label` stands for.
+fn describe_error(line: &OutcomeLine<'_>, label: &str, redactor: &Redactor) -> Verdict {
     let redacted = redactor.redact(line.message.as_bytes());
     let error = redacted.as_deref().unwrap_or(line.message).chars().take(MAX_ERROR_CHARS).collect();
     match line.outage() {
-        Some((service, kind)) => Verdict::Outage(
-            Outage { service, kind, error: Some(error) },
-            stage.map(|stage| stage.label.clone()).unwrap_or_default(),
-        ),
+        Some((service, kind)) => {
+            Verdict::Outage(Outage { service, kind, error: Some(error) }, label.to_owned())
+        }
         None => Verdict::Failed(error),
     }
 }

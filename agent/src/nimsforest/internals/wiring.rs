@@ -23,6 +23,8 @@ pub(in crate::nimsforest) struct Stage {
     /// The filter of the subjects that it receives.
     pub(in crate::nimsforest) input: String,
     outputs: Vec<String>,
+    /// Whether the agent takes or publishes its leaves, as it does for a nim with copies. NimsForest then logs nothing.
+    pub(in crate::nimsforest) is_relayed: bool,
 }
 
 impl Stage {
@@ -34,6 +36,7 @@ impl Stage {
             label: component.label(),
             input: component.input.to_owned(),
             outputs,
+            is_relayed: false,
         }
     }
 
@@ -46,7 +49,18 @@ impl Stage {
         };
         let label = component.label();
         let outputs = Vec::from_iter(component.output);
-        Self { kind, name: component.name.to_owned(), label, input: component.input, outputs }
+        Self {
+            kind,
+            name: component.name.to_owned(),
+            label,
+            input: component.input,
+            outputs,
+            is_relayed: false,
+        }
+    }
+
+    fn relayed(label: String, input: String, outputs: Vec<String>) -> Self {
+        Self { kind: HandlerKind::Nim, name: String::new(), label, input, outputs, is_relayed: true }
     }
 
     fn calls_outside_service(&self) -> bool {
@@ -63,6 +77,8 @@ impl Stage {
 pub(in crate::nimsforest) struct Wiring {
     trees: Vec<Stage>,
     subscribers: Vec<Stage>,
+    /// The subjects of the copies of nims, which no component feeds.
+    copy_inputs: Vec<String>,
 }
 
 impl Wiring {
@@ -70,10 +86,17 @@ impl Wiring {
     pub(in crate::nimsforest) fn new(config: &ForestYaml) -> Self {
         let trees = BUILT_IN_TREES.map(|tree| Stage::built_in(HandlerKind::Tree, tree));
         let nims = BUILT_IN_NIMS.map(|nim| Stage::built_in(HandlerKind::BuiltInNim, nim));
-        let all = trees.into_iter().chain(nims).chain(config.components().into_iter().map(Stage::configured));
+        let configured = config.components().into_iter().map(Stage::configured);
+        let (copies, configured): (Vec<_>, Vec<_>) =
+            configured.partition(|stage| stage.kind == HandlerKind::Nim && !config.relayed_nims.is_empty());
+        let relayed = config
+            .relayed_nims
+            .iter()
+            .map(|nim| Stage::relayed(nim.label(), nim.subscribes.clone(), Vec::new()));
+        let all = trees.into_iter().chain(nims).chain(configured).chain(relayed);
 
         let (trees, subscribers) = all.partition(|stage| stage.kind == HandlerKind::Tree);
-        Self { trees, subscribers }
+        Self { trees, subscribers, copy_inputs: copies.into_iter().map(|copy| copy.input).collect() }
     }
 
     /// Returns the stages that several trees may share.
@@ -83,16 +106,28 @@ impl Wiring {
 
     /// Returns the part of NimsForest that the events of the tree with the subject filter `tree` can reach.
     pub(in crate::nimsforest) fn reach(&self, tree: &str) -> Reach {
-        let Some(tree) = self.trees.iter().find(|known| known.input == tree) else { return Reach::AllNims };
+        self.trees
+            .iter()
+            .find(|known| known.input == tree)
+            .map_or(Reach::AllNims, |tree| self.reach_from(tree.clone()))
+    }
 
+    /// Returns the part of NimsForest that a leaf can reach which the agent publishes on `subject`.
+    pub(in crate::nimsforest) fn reach_of_leaf(&self, subject: &str) -> Reach {
+        self.reach_from(Stage::relayed(String::new(), String::new(), vec![subject.to_owned()]))
+    }
+
+    fn reach_from(&self, first: Stage) -> Reach {
         let mut unreached = self.subscribers.clone();
-        let mut stages = vec![tree.clone()];
+        let mut stages = vec![first];
         let mut visited = 0;
         while let Some(stage) = stages.get(visited).cloned() {
             stages.extend(unreached.extract_if(.., |other| stage.feeds(other)));
             visited += 1;
         }
-        Reach::Known { stages, other_subjects: unreached.into_iter().map(|stage| stage.input).collect() }
+        let other_subjects =
+            unreached.into_iter().map(|stage| stage.input).chain(self.copy_inputs.iter().cloned());
+        Reach::Known { stages, other_subjects: other_subjects.collect() }
     }
 }
 
@@ -122,6 +157,12 @@ impl Reach {
         self.stages().get(1..).unwrap_or_default()
     }
 
+    /// Returns the names of the configured nims among those.
+    pub(in crate::nimsforest) fn nims(&self) -> impl Iterator<Item = &str> {
+        let nims = self.subscribers().iter().filter(|stage| stage.kind == HandlerKind::Nim);
+        nims.filter_map(|stage| Some(stage.label.split_once(' ')?.1))
+    }
+
     /// Returns the number of events that the tree may get at once. A call to an outside service is slow, and should not be
     /// repeated. If two stages feed a third, the order of its outcomes does not show their events.
     pub(in crate::nimsforest) fn max_batch_size(&self) -> usize {
@@ -141,7 +182,7 @@ impl Reach {
     pub(in crate::nimsforest) fn can_resume_at(&self, stage: &Stage) -> bool {
         match stage.kind {
             HandlerKind::Songbird => true,
-            HandlerKind::Nim => self.has_kind(HandlerKind::BuiltInNim),
+            HandlerKind::Nim => !stage.is_relayed && self.has_kind(HandlerKind::BuiltInNim),
             _ => false,
         }
     }
@@ -149,7 +190,9 @@ impl Reach {
     /// Returns whether the handlers of `kind` may have some of the work that a tree has passed on.
     pub(super) fn has_kind(&self, kind: HandlerKind) -> bool {
         match self {
-            Self::Known { .. } => self.subscribers().iter().any(|stage| stage.kind == kind),
+            Self::Known { .. } => {
+                self.subscribers().iter().any(|stage| stage.kind == kind && !stage.is_relayed)
+            }
             Self::AllNims => {
                 !matches!(kind, HandlerKind::Tree | HandlerKind::Decomposer | HandlerKind::Source)
             }

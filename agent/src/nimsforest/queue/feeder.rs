@@ -1,9 +1,9 @@
 //! Feeds one NimsForest process: finds its trees, and runs a [`TreeFeeder`] for each.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use forest_basics::wait::Poller;
@@ -18,6 +18,7 @@ use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
+use super::nim_relay::NimRelay;
 use super::running_tree::RunningTree;
 use super::tree::TreeFeeder;
 use super::turns::Turns;
@@ -26,8 +27,8 @@ use super::{conversion, history};
 use crate::context::NodeContext;
 use crate::nimsforest::forest_yaml::ForestYaml;
 use crate::nimsforest::installed_config;
-use crate::nimsforest::internals::Sampler;
 use crate::nimsforest::internals::wiring::Wiring;
+use crate::nimsforest::internals::{ConnectionLost, Sampler};
 use crate::nimsforest::streams::{self, RIVER};
 use crate::node::ObservedNodeState;
 use crate::node::nimsforest::queue::EventQueueHandle;
@@ -62,7 +63,12 @@ pub(super) struct FedProcess<'a> {
     pub(super) nats: NatsClient,
     pub(super) queue: EventQueueHandle,
     pub(super) completion: watch::Sender<Completion>,
+    pub(super) wiring: Wiring,
     pub(super) turns: Turns,
+    /// The nims that have copies, by their labels.
+    pub(super) relays: BTreeMap<String, NimRelay>,
+    /// Number of copies that are working on a leaf.
+    pub(super) open_calls: AtomicUsize,
     pub(super) log_filter: ChildLogFilter,
     /// Whether the store has room for finished events.
     has_room_for_history: AtomicBool,
@@ -89,6 +95,15 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
     let running = config.as_ref().filter(|_| !nimsforest.runs.is_partial_start());
     let wiring = Wiring::new(running.unwrap_or(&ForestYaml::default()));
 
+    let mut relays = BTreeMap::new();
+    for nim in running.map_or_default(|config| config.relayed_nims.as_slice()) {
+        match NimRelay::start(&nats, nim).await {
+            Ok(relay) => relays.extend([(nim.label(), relay)]),
+            // Its events then lack an outcome, and are parked.
+            Err(err) => tracing::warn!(nim = nim.name, "failed to subscribe for a nim: {err:#}"),
+        }
+    }
+
     let process = FedProcess {
         pid,
         context,
@@ -96,6 +111,9 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
         queue,
         completion: watch::Sender::new(Completion::Unknown),
         turns: Turns::new(&wiring),
+        wiring,
+        relays,
+        open_calls: AtomicUsize::new(0),
         log_filter: nimsforest.log_filter,
         has_room_for_history: AtomicBool::new(true),
     };
@@ -108,9 +126,12 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
     };
     let feed_trees = async {
         let _ = timeout(LEDGER_TIMEOUT, loaded).await;
-        process.feed_trees(&wiring, config.as_ref()).await
+        process.feed_trees(config.as_ref()).await
     };
+    let mut foreign_leaves: FuturesUnordered<_> =
+        process.relays.values().map(|relay| relay.serve_foreign_leaves(&process)).collect();
     tokio::select! {
+        Some(never) = foreign_leaves.next() => never,
         never = process.check_assumptions() => never,
         never = keep_ledger => never,
         never = feed_trees => never,
@@ -120,6 +141,18 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
 impl FedProcess<'_> {
     pub(super) fn keeps_history(&self) -> bool {
         self.has_room_for_history.load(Ordering::Relaxed)
+    }
+
+    /// Returns how the end of NimsForest's work is found, once that is known.
+    pub(super) async fn wait_for_completion(&self) -> anyhow::Result<Completion> {
+        Ok(self.completion.subscribe().wait_for(|it| !matches!(it, Completion::Unknown)).await?.clone())
+    }
+
+    /// Has the assumptions about NimsForest checked again if `err` says that its connection is a new one.
+    pub(super) fn check_connection(&self, err: &anyhow::Error) {
+        if err.is::<ConnectionLost>() {
+            self.completion.send_replace(Completion::Unknown);
+        }
     }
 
     /// Sets [`Self::completion`] whenever it is unknown, and keeps trying to observe a NimsForest that could not be.
@@ -147,7 +180,7 @@ impl FedProcess<'_> {
         }
     }
 
-    async fn feed_trees(&self, wiring: &Wiring, config: Option<&ForestYaml>) -> ! {
+    async fn feed_trees(&self, config: Option<&ForestYaml>) -> ! {
         let mut upkeep = QueueUpkeep::new(&self.nats, &self.queue, config);
 
         let mut known_observers = BTreeSet::new();
@@ -166,7 +199,7 @@ impl FedProcess<'_> {
                 known_observers.insert(name);
                 upkeep.keep(&filter);
                 if !is_partial || BUILT_IN_SUBJECTS.contains(&filter.as_str()) {
-                    let reach = wiring.reach(&filter);
+                    let reach = self.wiring.reach(&filter);
                     let tree = RunningTree {
                         process: self,
                         reach,

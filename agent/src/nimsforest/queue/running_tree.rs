@@ -1,6 +1,7 @@
 //! Hands batches to a tree of the running NimsForest, and follows their work in its log and its goroutines.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -8,19 +9,21 @@ use async_nats::{Request, Subscriber};
 use forest_basics::wait::Poller;
 use futures::future::try_join_all;
 use futures::{FutureExt as _, StreamExt as _};
+use jiff::{SignedDuration, Timestamp};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::batch_log::BatchLog;
 use super::feeder::{Completion, FedProcess};
 use super::store::{EventStore, StoredEvent};
-use super::tree::{Attempt, Leaf, RESCAN_INTERVAL, Tree};
-use super::{NOTICE_PREFIX, QUEUED_PREFIX, history, parked};
+use super::tree::{Attempt, Leaf, Pace, RESCAN_INTERVAL, Tree};
+use super::{NOTICE_PREFIX, QUEUED_PREFIX, history, parked, relayed_work};
 use crate::nimsforest::internals::completion::{CompletionTracker, WorkStatus};
 use crate::nimsforest::internals::trail::{Trail, Verdict};
 use crate::nimsforest::internals::wiring::Reach;
 use crate::nimsforest::internals::{self, ConnectionLost, Sampler};
 use crate::node::nimsforest::event_life::{Ending, EventFailure};
+use crate::node::nimsforest::ledger::EventId;
 use crate::node::nimsforest::outage::{NeededService, Outage, OutageKind};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,6 +32,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between samples while the log lacks outcomes. Each one stops NimsForest for some milliseconds.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// Age from which an event counts as having waited for the nims that it reaches.
+const BUSY_NIM_DELAY: SignedDuration = SignedDuration::from_secs(10);
 /// The free space without which the log counts as full.
 const MIN_LOG_ROOM_BYTES: u64 = 1 << 20;
 
@@ -46,6 +51,10 @@ pub(super) struct RunningTree<'a> {
 impl Tree for RunningTree<'_> {
     fn max_batch_size(&self) -> usize {
         self.reach.max_batch_size()
+    }
+
+    fn takes_concurrent_events(&self) -> bool {
+        self.reach.subscribers().iter().any(|stage| stage.is_relayed)
     }
 
     async fn read(&self, first_seq: u64, limit: usize) -> anyhow::Result<Vec<StoredEvent>> {
@@ -71,39 +80,67 @@ impl Tree for RunningTree<'_> {
         }
     }
 
-    async fn attempt(&self, batch: &[StoredEvent], leaves: &[Leaf]) -> anyhow::Result<Attempt> {
+    async fn attempt(
+        &self,
+        batch: &[StoredEvent],
+        leaves: &[Leaf],
+        pace: Pace<'_>,
+    ) -> anyhow::Result<Attempt> {
         if !self.has_log_room() {
             return Ok(Attempt { verdicts: vec![Some(full_log()); batch.len()], ..Attempt::default() });
         }
 
-        let mut completion = self.process.completion.subscribe();
-        let completion = completion.wait_for(|it| !matches!(it, Completion::Unknown)).await?.clone();
-        let sampler = match completion {
+        let sampler = match self.process.wait_for_completion().await? {
             Completion::Observed(sampler) => Some(sampler),
             Completion::Unknown | Completion::Logged => None,
         };
         let reach = match &sampler {
             Some(sampler) => {
-                sampler.confirm(&self.reach).await.inspect_err(|err| self.check_connection(err))?
+                sampler.confirm(&self.reach).await.inspect_err(|err| self.process.check_connection(err))?
             }
             None => &self.reach,
         };
 
-        let queue = &self.process.queue;
-        let suspicions = queue.life(batch[0].id()).suspicions();
-        let _turn = self.process.turns.take(reach, suspicions).await;
-        queue.open_batch(&self.filter, batch.iter().map(StoredEvent::id).collect()).await;
+        let FedProcess { queue, turns, .. } = self.process;
+        let first = batch[0].id();
+        let suspicions = queue.life(first).suspicions();
+        let _entry = turns.enter(reach, suspicions).await;
+        // The open events may need the same stages before a pause can end.
+        let turn = loop {
+            queue.wait_until_unpaused().await;
+            let turn = turns.take(reach).await;
+            if queue.open_batch(&self.filter, batch.iter().map(StoredEvent::id).collect()) {
+                break turn;
+            }
+        };
         if suspicions.count > 0 {
             // The attempt must count even if the event takes the agent down too.
             queue.flush().await;
+        } else if Timestamp::now().duration_since(batch[0].time) >= BUSY_NIM_DELAY {
+            reach.nims().for_each(|nim| queue.record_busy_nim(nim));
         }
 
-        if batch.len() <= reach.max_batch_size() {
-            return self.work_on(batch, leaves, reach, sampler.as_ref()).await;
+        let work = Work { tree: self, first, reach, sampler: sampler.as_ref() };
+        if self.takes_concurrent_events() && !leaves.is_empty() {
+            drop(turn);
+            let resumed = Attempt { verdicts: vec![Some(Verdict::Finished)], ..Attempt::default() };
+            return relayed_work::finish(
+                work,
+                Attempt { unhandled_leaves: leaves.to_vec(), ..resumed },
+                pace,
+            )
+            .await;
         }
+        if batch.len() <= reach.max_batch_size() {
+            let attempt = work.run(batch, leaves).await?;
+            drop(turn);
+            return relayed_work::finish(work, attempt, pace).await;
+        }
+
         let mut attempt = Attempt::default();
         for event in batch.chunks(1) {
-            let single = self.work_on(event, &[], reach, sampler.as_ref()).await?;
+            let pace = Pace { is_halted: &AtomicBool::new(false), has_room: None };
+            let single = relayed_work::finish(work, work.run(event, &[]).await?, pace).await?;
             attempt.verdicts.extend(single.verdicts);
             attempt.duration += single.duration;
         }
@@ -137,29 +174,35 @@ impl RunningTree<'_> {
             disk.f_blocks == 0 || disk.f_bavail.saturating_mul(disk.f_frsize) >= MIN_LOG_ROOM_BYTES
         })
     }
+}
 
-    /// Has the assumptions about NimsForest checked again if `err` says that its connection is a new one.
-    fn check_connection(&self, err: &anyhow::Error) {
-        if err.is::<ConnectionLost>() {
-            self.process.completion.send_replace(Completion::Unknown);
-        }
+/// The work on an open batch in one part of NimsForest.
+#[derive(Clone, Copy)]
+pub(super) struct Work<'a> {
+    pub(super) tree: &'a RunningTree<'a>,
+    /// The first event of the batch.
+    pub(super) first: EventId,
+    pub(super) reach: &'a Reach,
+    sampler: Option<&'a Arc<Sampler>>,
+}
+
+impl<'a> Work<'a> {
+    pub(super) fn with_reach(self, reach: &'a Reach) -> Self {
+        Self { reach, ..self }
     }
 
-    /// Hands an open batch over, and judges its events once their work has ended.
-    async fn work_on(
-        &self,
-        batch: &[StoredEvent],
-        leaves: &[Leaf],
-        reach: &Reach,
-        sampler: Option<&Arc<Sampler>>,
-    ) -> anyhow::Result<Attempt> {
-        let leaves = if reach.stages().is_empty() { &[] } else { leaves };
-        let mut tap = LeafTap::open(self.process, reach).await?;
-        let mut log = BatchLog::open(self.process, &self.filter).await;
+    /// Hands `batch` over, or else the `leaves` of its only event, and judges the events once their work has ended. The
+    /// caller must have the turn. The leaves for relayed nims count as unhandled.
+    pub(super) async fn run(self, batch: &[StoredEvent], leaves: &[Leaf]) -> anyhow::Result<Attempt> {
+        let Self { tree: RunningTree { process, .. }, first, reach, .. } = self;
+        let mut tap = LeafTap::open(process, reach).await?;
+        let mut log = BatchLog::open(process).await;
         let started_at = Instant::now();
 
-        let mut is_decoded: Vec<_> =
-            batch.iter().map(|event| internals::has_usable_payload(&event.data)).collect();
+        let mut is_decoded: Vec<_> = match leaves {
+            [] => batch.iter().map(|event| internals::has_usable_payload(&event.data)).collect(),
+            _ => vec![true],
+        };
         let mut trail = if leaves.is_empty() {
             Trail::new(reach, batch.len())
         } else {
@@ -168,7 +211,7 @@ impl RunningTree<'_> {
         let follow = async {
             loop {
                 Poller::without_timeout(MAX_POLL_INTERVAL).pause().await;
-                log.read_into(&mut trail).await;
+                log.read_into(&mut trail, first).await;
             }
         };
         tokio::select! {
@@ -176,16 +219,24 @@ impl RunningTree<'_> {
             result = self.hand_over(batch, leaves, &mut is_decoded) => result?,
         }
         trail.expect(is_decoded.iter().filter(|is_decoded| **is_decoded).count());
-        self.wait_for_end(&mut log, &mut trail, reach, sampler).await?;
+        self.wait_for_end(&mut log, &mut trail).await?;
+        let relayed = self.take_relayed_leaves(&mut trail).await?;
 
         let mut verdicts = trail.judge();
-        if verdicts.contains(&Verdict::Missing) && !self.has_log_room() {
+        if verdicts.contains(&Verdict::Missing) && !self.tree.has_log_room() {
             verdicts
                 .iter_mut()
                 .filter(|verdict| **verdict == Verdict::Missing)
                 .for_each(|it| *it = full_log());
         }
-        let is_outage = matches!(verdicts[..], [Verdict::Outage(..)]);
+        let unhandled_leaves = match verdicts[..] {
+            [Verdict::Outage(..)] => match tap.take_unhandled(&trail).filter(|leaves| !leaves.is_empty()) {
+                Some(leaves) => [leaves, relayed].concat(),
+                None => Vec::new(),
+            },
+            [Verdict::Unclear(_) | Verdict::Missing] => Vec::new(),
+            _ => relayed,
+        };
         let mut verdicts = verdicts.into_iter();
         Ok(Attempt {
             verdicts: is_decoded
@@ -193,37 +244,62 @@ impl RunningTree<'_> {
                 .map(|is_decoded| if is_decoded { verdicts.next() } else { None })
                 .collect(),
             results: trail.results(),
-            unhandled_leaves: if is_outage {
-                tap.take_unhandled(&trail).unwrap_or_default()
-            } else {
-                Vec::new()
-            },
+            unhandled_leaves,
             duration: started_at.elapsed(),
+            held_copy: None,
         })
+    }
+
+    /// Returns the leaves that the finished work has published for relayed nims, and adds them to `trail`.
+    async fn take_relayed_leaves(self, trail: &mut Trail<'_>) -> anyhow::Result<Vec<Leaf>> {
+        let FedProcess { relays, nats, .. } = self.tree.process;
+        let is_reached = |label: &str| {
+            self.reach.stages().is_empty()
+                || self.reach.subscribers().iter().any(|stage| stage.label == label)
+        };
+
+        let mut leaves = Vec::new();
+        for (label, relay) in relays {
+            if !is_reached(label) {
+                continue;
+            }
+            if self.sampler.is_none() {
+                // Only a sample shows that NimsForest has sent what it has logged.
+                Poller::without_timeout(MAX_POLL_INTERVAL).pause().await;
+                nats.round_trip(RESCAN_INTERVAL).await?;
+            }
+            for leaf in relay.take_leaves() {
+                trail.add_relayed(label);
+                leaves.push(leaf);
+            }
+        }
+        Ok(leaves)
     }
 
     /// Publishes the `leaves`, or else sends the events that count as `is_decoded` to the tree as its consumer would. It clears
     /// that flag for those that the tree rejects.
     async fn hand_over(
-        &self,
+        self,
         batch: &[StoredEvent],
         leaves: &[Leaf],
         is_decoded: &mut [bool],
     ) -> anyhow::Result<()> {
-        let client = self.process.nats.client();
-        for Leaf { subject, payload } in leaves {
+        let nats = &self.tree.process.nats;
+        let client = nats.client();
+        for Leaf { subject, payload, .. } in leaves {
             client.publish(subject.clone(), payload.clone()).await?;
         }
         if !leaves.is_empty() {
             // The first sample must count them.
-            self.process.nats.round_trip(RESCAN_INTERVAL).await?;
+            nats.round_trip(RESCAN_INTERVAL).await?;
             return Ok(());
         }
 
         // A tree that hangs is reported as a stall. Sending its events again would only repeat them.
         let send = async |(event, is_decoded): (&StoredEvent, &mut bool)| {
-            let reply =
-                client.send_request(self.inbox.clone(), Request::new().payload(event.data.clone())).await;
+            let reply = client
+                .send_request(self.tree.inbox.clone(), Request::new().payload(event.data.clone()))
+                .await;
             reply.map(|reply| *is_decoded = !internals::is_rejection(&reply.payload))
         };
         let usable: Vec<_> = batch.iter().zip(is_decoded).filter(|(_, is_decoded)| **is_decoded).collect();
@@ -236,31 +312,25 @@ impl RunningTree<'_> {
 
     /// Waits until the components in `reach` are idle, and then reads the rest of their lines. The log alone cannot show the
     /// end, because a sender can imitate its lines.
-    async fn wait_for_end(
-        &self,
-        log: &mut BatchLog<'_>,
-        trail: &mut Trail<'_>,
-        reach: &Reach,
-        sampler: Option<&Arc<Sampler>>,
-    ) -> anyhow::Result<()> {
+    async fn wait_for_end(self, log: &mut BatchLog<'_>, trail: &mut Trail<'_>) -> anyhow::Result<()> {
         let started_at = Instant::now();
-        let mut tracker = CompletionTracker::new(reach);
+        let mut tracker = CompletionTracker::new(self.reach);
         let mut sampled_at = started_at;
 
         loop {
-            log.read_into(trail).await;
+            log.read_into(trail, self.first).await;
             let mut delay = (started_at.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-            match sampler {
+            match self.sampler {
                 None if trail.is_complete() => return Ok(()),
                 Some(sampler) if trail.is_complete() || sampled_at.elapsed() >= SAMPLE_INTERVAL => {
-                    match sampler.next(sampled_at, &self.inbox).await {
+                    match sampler.next(sampled_at, &self.tree.inbox).await {
                         Ok(sample) => match tracker.record(&sample) {
                             WorkStatus::Finished => break,
-                            WorkStatus::Advanced => log.record_progress(trail),
+                            WorkStatus::Advanced => log.record_progress(trail, self.first),
                             WorkStatus::Busy => {}
                         },
                         Err(err) if err.is::<ConnectionLost>() => {
-                            self.check_connection(&err);
+                            self.tree.process.check_connection(&err);
                             return Err(err);
                         }
                         Err(err) => {
@@ -274,7 +344,7 @@ impl RunningTree<'_> {
             }
             Poller::without_timeout(delay).pause().await;
         }
-        log.read_into(trail).await;
+        log.read_into(trail, self.first).await;
         Ok(())
     }
 }
@@ -318,7 +388,7 @@ impl LeafTap {
             }
 
             for (message, has_failed) in messages.into_iter().zip(failures) {
-                let leaf = Leaf { subject: message.subject.to_string(), payload: message.payload };
+                let leaf = Leaf { subject: message.subject.to_string(), payload: message.payload, nim: None };
                 if has_failed && !unhandled.contains(&leaf) {
                     unhandled.push(leaf);
                 }

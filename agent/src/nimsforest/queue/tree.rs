@@ -1,23 +1,30 @@
 //! Decides what one of NimsForest's trees gets next, and what becomes of each event. All I/O is behind [`Tree`].
 //!
-//! The tree has at most one batch. An event that stays after an attempt is tried again before any later one, so an outage
+//! The tree has at most one batch, or several single events if it reaches a nim with copies. An event that stays after an attempt is tried again before any later one, so an outage
 //! keeps their order. The one exception is a server error that lasts. A single event may cause it, which shows only when a
 //! later event succeeds.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use forest_basics::time::doubling_delay;
 use forest_basics::wait::Poller;
 use forest_core::health::{ComponentResults, ParkCause};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::nim_relay::ReservedCopy;
 use super::store::StoredEvent;
 use crate::nimsforest::internals::trail::Verdict;
+use crate::nimsforest::internals::wiring::MAX_BATCH_SIZE;
 use crate::node::nimsforest::event_life::{Ending, EventFailure, EventLife, EventObservation};
 use crate::node::nimsforest::ledger::EventId;
 use crate::node::nimsforest::outage::{Outage, OutageKind};
@@ -44,6 +51,16 @@ const MAX_RESUMABLE_EVENTS: usize = 64;
 pub(super) struct Leaf {
     pub(super) subject: String,
     pub(super) payload: Bytes,
+    /// The label of the relayed nim that it is meant for. Otherwise it is for all subscribers.
+    pub(super) nim: Option<String>,
+}
+
+/// The link between an attempt and the others that its tree has at the same time.
+pub(super) struct Pace<'a> {
+    /// Whether one of them must be repeated, so that no other may begin further work.
+    pub(super) is_halted: &'a AtomicBool,
+    /// Dropped once the tree can take the next event.
+    pub(super) has_room: Option<oneshot::Sender<!>>,
 }
 
 /// The result of an attempt at a batch.
@@ -56,19 +73,28 @@ pub(super) struct Attempt {
     pub(super) unhandled_leaves: Vec<Leaf>,
     /// The time for which NimsForest has had the batch.
     pub(super) duration: Duration,
+    /// The copy of a nim that has last worked on it.
+    pub(super) held_copy: Option<ReservedCopy>,
 }
 
 /// One tree of a running NimsForest, with its events in the stream.
 pub(super) trait Tree {
     /// Returns the number of events that it may get at once.
     fn max_batch_size(&self) -> usize;
+    /// Returns whether it may have several attempts at a time, each at a single event.
+    fn takes_concurrent_events(&self) -> bool;
     /// Returns its first `limit` events from the sequence number `first_seq` on.
     async fn read(&self, first_seq: u64, limit: usize) -> anyhow::Result<Vec<StoredEvent>>;
     /// Waits until it may have a new event, for at most [`RESCAN_INTERVAL`].
     async fn wait_for_event(&self);
     /// Opens the `batch`, hands it over, and waits for the end of its work. If there are `leaves`, they take the place of the
     /// batch's only event.
-    async fn attempt(&self, batch: &[StoredEvent], leaves: &[Leaf]) -> anyhow::Result<Attempt>;
+    async fn attempt(
+        &self,
+        batch: &[StoredEvent],
+        leaves: &[Leaf],
+        pace: Pace<'_>,
+    ) -> anyhow::Result<Attempt>;
     /// Takes events that are finished or ignored out of the queue.
     async fn remove(&self, events: &[(&StoredEvent, Ending)]);
     async fn park(&self, event: &StoredEvent, failure: &EventFailure) -> anyhow::Result<()>;
@@ -89,6 +115,30 @@ impl Position {
         Self { next_seq: 1, rescanned_at: Instant::now(), unfed: Vec::new(), unparked_count: 0 }
     }
 
+    /// Reads up to `limit` events unless there are unfed ones, from the beginning if that is due. Cancel-safe.
+    async fn read_if_empty(&mut self, tree: &impl Tree, limit: usize) -> anyhow::Result<()> {
+        if self.unfed.is_empty() {
+            if self.rescanned_at.elapsed() >= RESCAN_INTERVAL {
+                *self = Self::at_beginning();
+            }
+            let events = tree.read(self.next_seq, limit).await?;
+            self.add(events);
+        }
+        Ok(())
+    }
+
+    /// Waits until the first unfed event is one that is not `open`. Cancel-safe.
+    async fn wait_for_unopened(&mut self, tree: &impl Tree, open: &BTreeSet<EventId>) -> anyhow::Result<()> {
+        loop {
+            self.read_if_empty(tree, 1).await?;
+            match self.unfed.first() {
+                None => tree.wait_for_event().await,
+                Some(event) if open.contains(&event.id()) => drop(self.unfed.remove(0)),
+                Some(_) => return Ok(()),
+            }
+        }
+    }
+
     fn add(&mut self, events: Vec<StoredEvent>) {
         self.next_seq = events.last().map_or(self.next_seq, |last| last.seq + 1);
         self.unfed.extend(events);
@@ -105,7 +155,7 @@ struct Blocked {
 }
 
 pub(super) struct TreeFeeder<T> {
-    tree: T,
+    tree: Arc<T>,
     /// The subjects that the tree watches.
     filter: String,
     queue: EventQueueHandle,
@@ -119,7 +169,15 @@ pub(super) struct TreeFeeder<T> {
 impl<T: Tree> TreeFeeder<T> {
     pub(super) fn new(tree: T, filter: String, queue: EventQueueHandle) -> Self {
         let position = Position::at_beginning();
-        Self { tree, filter, queue, batch_size: 1, position, blocked: None, resumable: BTreeMap::new() }
+        Self {
+            tree: Arc::new(tree),
+            filter,
+            queue,
+            batch_size: 1,
+            position,
+            blocked: None,
+            resumable: BTreeMap::new(),
+        }
     }
 
     pub(super) async fn run(mut self) -> ! {
@@ -140,13 +198,7 @@ impl<T: Tree> TreeFeeder<T> {
         if self.position.unparked_count >= MAX_UNPARKED_EVENTS {
             self.start_over_after(RESCAN_INTERVAL).await;
         }
-        if self.position.unfed.is_empty() {
-            if self.position.rescanned_at.elapsed() >= RESCAN_INTERVAL {
-                self.position = Position::at_beginning();
-            }
-            let events = self.tree.read(self.position.next_seq, self.batch_size).await?;
-            self.position.add(events);
-        }
+        self.position.read_if_empty(&*self.tree, self.batch_size).await?;
         if self.position.unfed.is_empty() {
             self.end_pause();
             self.resumable.clear();
@@ -154,15 +206,23 @@ impl<T: Tree> TreeFeeder<T> {
             return Ok(());
         }
 
-        let batch = self.take_batch();
-        if matches!(self.queue.life(batch[0].id()), EventLife::Ended(_)) {
-            self.settle(&batch).await;
-            return Ok(());
-        }
+        let life = self.queue.life(self.position.unfed[0].id());
+        let verdicts = if life == EventLife::default()
+            && self.blocked.is_none()
+            && self.tree.takes_concurrent_events()
+        {
+            self.feed_concurrently().await?
+        } else {
+            let batch = self.take_batch();
+            if matches!(life, EventLife::Ended(_)) {
+                self.settle(&batch).await;
+                return Ok(());
+            }
+            batch.iter().map(StoredEvent::id).zip(self.feed(&batch).await?.verdicts).collect()
+        };
 
-        let verdicts = self.feed(&batch).await?.verdicts;
-        let outage = batch.iter().zip(&verdicts).find_map(|(event, verdict)| match verdict {
-            Some(Verdict::Outage(outage, stage)) => Some((event.id(), outage, stage)),
+        let outage = verdicts.iter().find_map(|(event, verdict)| match verdict {
+            Some(Verdict::Outage(outage, stage)) => Some((*event, outage, stage)),
             _ => None,
         });
         if let Some((event, outage, stage)) = outage {
@@ -170,10 +230,66 @@ impl<T: Tree> TreeFeeder<T> {
         }
 
         self.end_pause();
-        if batch.iter().any(|event| self.queue.life(event.id()).suspicions().count > 0) {
+        if verdicts.values().flatten().any(Verdict::needs_retry) {
             self.start_over_after(MIN_RETRY_DELAY).await;
         }
         Ok(())
+    }
+
+    /// Gives the tree an event whenever it has room, until it has none open. It gets no further one after an event that must
+    /// be tried again, or that has a history of its own. Returns the verdicts on those that stay.
+    async fn feed_concurrently(&mut self) -> anyhow::Result<BTreeMap<EventId, Option<Verdict>>> {
+        let (tree, is_halted) = (&*Arc::clone(&self.tree), &AtomicBool::new(false));
+        let mut attempts = FuturesUnordered::new();
+        let mut open = BTreeSet::new();
+        let mut room = None;
+        let mut takes_more = true;
+        let mut result = Ok(BTreeMap::new());
+
+        while !open.is_empty() || (takes_more && room.is_none()) {
+            let next = async {
+                if let Some(room) =
+                    room.as_mut().filter(|room: &&mut oneshot::Receiver<!>| !room.is_terminated())
+                {
+                    let _ = room.await;
+                }
+                self.position.wait_for_unopened(tree, &open).await
+            };
+            tokio::select! {
+                biased;
+                Some((event, attempt)) = attempts.next() => {
+                    let event: StoredEvent = event;
+                    open.remove(&event.id());
+                    match (self.conclude(std::slice::from_ref(&event), attempt).await, &mut result) {
+                        (Ok(attempt), _) if !attempt.verdicts.iter().flatten().any(Verdict::needs_retry) => {
+                            self.end_pause();
+                            continue;
+                        }
+                        (Ok(mut attempt), Ok(staying)) => staying.extend([(event.id(), attempt.verdicts.remove(0))]),
+                        (Ok(_), Err(_)) => {}
+                        (Err(err), _) => result = Err(err),
+                    }
+                    is_halted.store(true, Ordering::Relaxed);
+                    takes_more = false;
+                }
+                read = next, if takes_more && open.len() < MAX_BATCH_SIZE => {
+                    takes_more = read.is_ok() && self.queue.life(self.position.unfed[0].id()) == EventLife::default();
+                    if takes_more {
+                        let event = self.position.unfed.remove(0);
+                        let leaves = self.resumable.remove(&event.id()).unwrap_or_default();
+                        let (has_room, receiver) = oneshot::channel();
+                        room = Some(receiver);
+                        open.insert(event.id());
+                        attempts.push(async move {
+                            let pace = Pace { is_halted, has_room: Some(has_room) };
+                            let attempt = tree.attempt(std::slice::from_ref(&event), &leaves, pace).await;
+                            (event, attempt)
+                        });
+                    }
+                }
+            }
+        }
+        result
     }
 
     /// Takes the events that may be fed together. One that has a history of its own is fed singly.
@@ -186,17 +302,26 @@ impl<T: Tree> TreeFeeder<T> {
 
     /// Makes one attempt at `batch`, and takes the events that have ended out of the queue.
     async fn feed(&mut self, batch: &[StoredEvent]) -> anyhow::Result<Attempt> {
-        let first = batch[0].id();
-        let leaves = self.resumable.remove(&first).unwrap_or_default();
+        let leaves = self.resumable.remove(&batch[0].id()).unwrap_or_default();
+        let pace = Pace { is_halted: &AtomicBool::new(false), has_room: None };
         let Position { next_seq, rescanned_at, ref unfed, .. } = self.position;
         let reads_ahead = batch.len() > 1 && unfed.is_empty() && rescanned_at.elapsed() < RESCAN_INTERVAL;
         let read_ahead = async {
             // The next iteration repeats a read that fails.
             if reads_ahead { self.tree.read(next_seq, self.batch_size).await.ok() } else { None }
         };
-        let (attempt, next) = tokio::join!(self.tree.attempt(batch, &leaves), read_ahead);
+        let (attempt, next) = tokio::join!(self.tree.attempt(batch, &leaves, pace), read_ahead);
         self.position.add(next.unwrap_or_default());
+        self.conclude(batch, attempt).await
+    }
 
+    /// Records an `attempt` at `batch`, and takes the events that have ended out of the queue.
+    async fn conclude(
+        &mut self,
+        batch: &[StoredEvent],
+        attempt: anyhow::Result<Attempt>,
+    ) -> anyhow::Result<Attempt> {
+        let first = batch[0].id();
         let mut attempt = attempt.inspect_err(|_| self.abandon(batch))?;
         self.queue.update(|ledger| {
             for (event, verdict) in batch.iter().zip(&attempt.verdicts) {
@@ -205,7 +330,8 @@ impl<T: Tree> TreeFeeder<T> {
             ledger.add_results(attempt.results.clone());
         });
         self.settle(batch).await;
-        self.queue.close_batch(&self.filter);
+        self.queue.close_batch(first);
+        attempt.held_copy = None;
 
         if !attempt.unhandled_leaves.is_empty() {
             self.resumable.insert(first, std::mem::take(&mut attempt.unhandled_leaves));
@@ -227,7 +353,7 @@ impl<T: Tree> TreeFeeder<T> {
                 }
             }
         });
-        self.queue.close_batch(&self.filter);
+        self.queue.close_batch(batch[0].id());
     }
 
     /// Takes those of `events` that have ended out of the queue. One that cannot be parked, as in a full stream, stays until
@@ -321,7 +447,7 @@ fn to_observation(verdict: Option<Verdict>) -> EventObservation {
         None => EventObservation::Failed(ParkCause::Undecodable.into()),
         Some(Verdict::Finished) => EventObservation::Succeeded,
         Some(Verdict::Ignored) => EventObservation::Ignored,
-        Some(Verdict::Outage(..)) => EventObservation::Excused,
+        Some(Verdict::Deferred | Verdict::Outage(..)) => EventObservation::Excused,
         Some(Verdict::Unclear(error)) => EventObservation::Suspected(logged(error)),
         Some(Verdict::Missing) => EventObservation::Suspected(ParkCause::UnknownOutcome.into()),
         Some(Verdict::Failed(error)) => EventObservation::Failed(logged(error)),

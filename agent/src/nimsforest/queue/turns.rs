@@ -15,10 +15,10 @@ pub(super) struct Turns {
     process: RwLock<()>,
 }
 
-/// The right to have a batch open.
+/// The right to work on a batch.
 #[expect(dead_code, reason = "the guards are only held")]
-pub(super) enum Turn<'a> {
-    Shared(Vec<MutexGuard<'a, ()>>, RwLockReadGuard<'a, ()>),
+pub(super) enum Entry<'a> {
+    Shared(RwLockReadGuard<'a, ()>),
     Alone(RwLockWriteGuard<'a, ()>),
 }
 
@@ -28,19 +28,30 @@ impl Turns {
         Self { stages: stages.collect(), process: RwLock::default() }
     }
 
-    /// Waits until no other batch is in `reach`. A batch is alone if its stages are unknown, or if its `suspicions` need that.
-    pub(super) async fn take(&self, reach: &Reach, suspicions: Suspicions) -> Turn<'_> {
+    /// Waits until a batch may begin. It is alone if the stages in `reach` are unknown, or if its `suspicions` need that.
+    pub(super) async fn enter(&self, reach: &Reach, suspicions: Suspicions) -> Entry<'_> {
         if reach.stages().is_empty() || suspicions.needs_isolation() {
-            return Turn::Alone(self.process.write().await);
+            return Entry::Alone(self.process.write().await);
         }
+        Entry::Shared(self.process.read().await)
+    }
 
+    /// Waits until no other batch is in `reach`. The caller must have entered.
+    pub(super) async fn take(&self, reach: &Reach) -> Vec<MutexGuard<'_, ()>> {
         let mut guards = Vec::new();
         for (label, lock) in &self.stages {
             if reach.subscribers().iter().any(|stage| stage.label == *label) {
                 guards.push(lock.lock().await);
             }
         }
-        Turn::Shared(guards, self.process.read().await)
+        guards
+    }
+
+    /// Calls `work` at a moment when no batch is in the stage with this `label`.
+    pub(super) async fn between_batches<T>(&self, label: &str, work: impl FnOnce() -> T) -> T {
+        let _entry = self.process.read().await;
+        let _turn = self.stages[label].lock().await;
+        work()
     }
 }
 
@@ -56,9 +67,13 @@ mod tests {
         let config = "trees: {shop: {watches: shop, publishes: payment.completed}}";
         let wiring = Wiring::new(&ForestYaml::parse(config).unwrap());
         let turns = Turns::new(&wiring);
-        let is_free = |tree| turns.take(&wiring.reach(tree), Suspicions::default()).now_or_never().is_some();
+        let take = async |tree| {
+            let reach = wiring.reach(tree);
+            (turns.enter(&reach, Suspicions::default()).await, turns.take(&reach).await)
+        };
+        let is_free = |tree| take(tree).now_or_never().is_some();
 
-        let _shop = turns.take(&wiring.reach("river.shop"), Suspicions::default()).await;
+        let _shop = take("river.shop").await;
 
         assert!(is_free("river.general.>") && !is_free("river.stripe.webhook") && !is_free("river.unknown"));
     }

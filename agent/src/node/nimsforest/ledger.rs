@@ -135,11 +135,8 @@ impl EventLedger {
     pub fn add_results(&mut self, results: BTreeMap<String, ComponentResults>) {
         for (name, added) in results {
             let results = self.components.entry(name).or_default();
-            results.succeeded += added.succeeded;
-            results.ignored += added.ignored;
-            results.failed += added.failed;
+            results.add(added);
             results.last_input_at = Some(round_to_seconds(Timestamp::now()));
-            results.last_error = added.last_error.or(results.last_error.take());
         }
     }
 

@@ -26,6 +26,7 @@ const STALL_THRESHOLD: Duration = Duration::from_mins(2);
 pub const STOP_WAIT_LIMIT: Duration = Duration::from_secs(60);
 /// Time for which an exit is reported. It outlasts the five minutes for which notifications are held back during a change.
 const EXIT_TTL: SignedDuration = SignedDuration::from_mins(10);
+const BUSY_NIM_TTL: Duration = Duration::from_mins(1);
 const MAX_REPORTED_EXITS: usize = 8;
 /// Number of failed attempts at which an outage is reported. The first is repeated within seconds.
 const OUTAGE_THRESHOLD: u32 = 2;
@@ -68,6 +69,8 @@ pub enum RunEnd {
 
 #[derive(Debug)]
 struct OpenBatch {
+    /// The subject filter of its tree.
+    tree: String,
     events: Vec<EventId>,
     advanced_at: Instant,
     progress: BatchProgress,
@@ -83,8 +86,10 @@ impl OpenBatch {
 struct QueueState {
     /// The process that is being fed.
     fed_pid: Option<u32>,
-    /// The batches that this process has and has not finished, by the subject filter of their tree.
-    open: BTreeMap<String, OpenBatch>,
+    /// The batches that this process has and has not finished, by their first event.
+    open: BTreeMap<EventId, OpenBatch>,
+    /// The time at which an event last had to wait for each nim.
+    busy_nims: BTreeMap<String, Instant>,
     pause_count: usize,
     /// The process whose planned stop is under way, and the time until which that stop waits for it.
     stop: Option<(u32, Instant)>,
@@ -109,7 +114,7 @@ impl QueueState {
     }
 
     /// Returns the batch that has made no progress for the longest time. One that only waits for another comes last.
-    fn longest_stalled(&self) -> Option<(&String, &OpenBatch)> {
+    fn longest_stalled(&self) -> Option<(&EventId, &OpenBatch)> {
         let stalled = self.open.iter().filter(|(_, batch)| batch.is_stalled());
         stalled.min_by_key(|(_, batch)| (batch.progress == BatchProgress::Logged, batch.advanced_at))
     }
@@ -213,29 +218,44 @@ impl EventQueueHandle {
         });
     }
 
-    /// Waits until feeding is not paused, and records that the tree with the filter `tree` gets `events`.
-    pub async fn open_batch(&self, tree: &str, events: Vec<EventId>) {
+    pub async fn wait_until_unpaused(&self) {
         // The wait cannot fail, because this handle keeps the channel open.
         let _ = self.0.subscribe().wait_for(|state| !state.is_paused()).await.map(drop);
-
-        self.update(|ledger| events.iter().for_each(|event| ledger.observe(*event, EventObservation::Begun)));
-        let batch = OpenBatch { events, advanced_at: Instant::now(), progress: BatchProgress::Incomplete };
-        self.0.send_modify(|state| drop(state.open.insert(tree.to_owned(), batch)));
     }
 
-    /// Records that the open batch of `tree` has made `progress`.
-    pub fn record_progress(&self, tree: &str, progress: BatchProgress) {
+    /// Records that the tree with the filter `tree` gets `events`, and returns `true`, unless feeding is paused.
+    pub fn open_batch(&self, tree: &str, events: Vec<EventId>) -> bool {
+        self.0.send_if_modified(|state| {
+            let Some(first) = events.first().copied().filter(|_| !state.is_paused()) else { return false };
+            for event in &events {
+                state.ledger.observe(*event, EventObservation::Begun);
+            }
+            state.ledger.revision += 1;
+
+            let (tree, progress) = (tree.to_owned(), BatchProgress::Incomplete);
+            state.open.insert(first, OpenBatch { tree, events, advanced_at: Instant::now(), progress });
+            true
+        })
+    }
+
+    /// Records that the open batch that begins with the event `first` has made `progress`.
+    pub fn record_progress(&self, first: EventId, progress: BatchProgress) {
         self.0.send_modify(|state| {
-            if let Some(batch) = state.open.get_mut(tree) {
+            if let Some(batch) = state.open.get_mut(&first) {
                 batch.advanced_at = Instant::now();
                 batch.progress = progress;
             }
         });
     }
 
-    /// Ends the open batch of `tree`.
-    pub fn close_batch(&self, tree: &str) {
-        self.0.send_modify(|state| drop(state.open.remove(tree)));
+    /// Ends the open batch that begins with the event `first`.
+    pub fn close_batch(&self, first: EventId) {
+        self.0.send_modify(|state| drop(state.open.remove(&first)));
+    }
+
+    /// Records that an event has had to wait for the nim `name`.
+    pub fn record_busy_nim(&self, name: &str) {
+        self.0.send_modify(|state| state.busy_nims.extend([(name.to_owned(), Instant::now())]));
     }
 
     /// Records what the stream holds.
@@ -302,10 +322,10 @@ impl EventQueueHandle {
     pub fn end_run(&self, end: RunEnd) -> u64 {
         let count = self.open_count();
         self.0.send_modify(|state| {
-            let hung_tree = state.longest_stalled().map(|(tree, _)| tree.clone());
-            for (tree, batch) in std::mem::take(&mut state.open) {
-                let observation = match (&hung_tree, end) {
-                    (Some(hung), _) if *hung == tree => EventObservation::Suspected(ParkCause::Hangs.into()),
+            let hung_batch = state.longest_stalled().map(|(first, _)| *first);
+            for (first, batch) in std::mem::take(&mut state.open) {
+                let observation = match (hung_batch, end) {
+                    (Some(hung), _) if hung == first => EventObservation::Suspected(ParkCause::Hangs.into()),
                     (None, RunEnd::Exited) => EventObservation::Suspected(ParkCause::Exits.into()),
                     _ => EventObservation::Excused,
                 };
@@ -352,12 +372,12 @@ impl EventQueueHandle {
     /// Describes the batch that has made no progress for two minutes or more, and returns that time.
     pub fn longest_stall(&self) -> Option<(String, Duration)> {
         let state = self.0.borrow();
-        let (tree, batch) = state.longest_stalled()?;
+        let (_, batch) = state.longest_stalled()?;
         let events = match batch.events[..] {
             [event] => format!("event {}", event.seq),
             ref events => format!("a batch of {} events", events.len()),
         };
-        Some((format!("{events} on {tree}"), batch.advanced_at.elapsed()))
+        Some((format!("{events} on {}", batch.tree), batch.advanced_at.elapsed()))
     }
 
     /// Returns the part of the health report. Only the `is_active` node knows the stream's contents.
@@ -372,12 +392,17 @@ impl EventQueueHandle {
         };
 
         let Some((contents, totals)) = state.contents.as_ref().filter(|_| is_active) else { return report };
+        let waiting = contents.count_waiting(|_| true);
+        let is_serving = waiting > 0 && state.ledger.pauses.is_empty();
+        let busy_nims =
+            state.busy_nims.iter().filter(|(_, time)| is_serving && time.elapsed() < BUSY_NIM_TTL);
         NimsforestEventsReport {
-            waiting: Some(contents.count_waiting(|_| true)),
+            waiting: Some(waiting),
             parked: Some(contents.parked),
             finished: Some(*totals),
             components: state.ledger.components.clone(),
             refusing_sources: state.ledger.refusals.clone(),
+            busy_nims: busy_nims.map(|(name, _)| name.clone()).collect(),
             dropped_webhooks: state.ledger.dropped_webhooks,
             ..report
         }
@@ -452,27 +477,27 @@ mod tests {
 
     const EVENT: EventId = EventId { seq: 4, stored_at: Timestamp::UNIX_EPOCH };
 
-    async fn with_open_chat() -> EventQueueHandle {
+    fn with_open_chat() -> EventQueueHandle {
         let queue = EventQueueHandle::default();
         queue.begin_run(7);
-        queue.open_batch("river.chat", vec![EVENT]).await;
+        queue.open_batch("river.chat", vec![EVENT]);
         queue
     }
 
     #[tokio::test(start_paused = true)]
     async fn stopping_process_gets_no_further_batch_but_the_next_one_does() {
-        let queue = with_open_chat().await;
+        let queue = with_open_chat();
         queue.begin_stop(7);
-        assert_eq!(queue.open_batch("river.shop", Vec::new()).now_or_never(), None);
+        assert!(!queue.open_batch("river.shop", vec![EVENT]));
 
         queue.begin_run(8);
 
-        assert_eq!(queue.open_batch("river.shop", Vec::new()).now_or_never(), Some(()));
+        assert!(queue.open_batch("river.shop", vec![EVENT]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn stop_waits_for_an_open_batch_once_and_for_a_minute() {
-        let queue = with_open_chat().await;
+        let queue = with_open_chat();
         let started_at = Instant::now();
 
         for _ in 0..2 {
@@ -484,9 +509,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn batch_without_progress_is_reported_after_two_minutes_and_delays_no_stop() {
-        let queue = with_open_chat().await;
+        let queue = with_open_chat();
         advance(STALL_THRESHOLD / 2).await;
-        queue.record_progress("river.chat", BatchProgress::Incomplete);
+        queue.record_progress(EVENT, BatchProgress::Incomplete);
         advance(STALL_THRESHOLD / 2).await;
         assert_eq!(queue.faults(), []);
 
@@ -500,7 +525,7 @@ mod tests {
     #[tokio::test]
     async fn exit_counts_against_the_open_events_and_a_planned_stop_does_not() {
         for (end, suspicions) in [(RunEnd::Stopped, 0), (RunEnd::Exited, 1)] {
-            let queue = with_open_chat().await;
+            let queue = with_open_chat();
 
             assert_eq!(queue.end_run(end), 1);
 
@@ -510,11 +535,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hang_is_not_held_against_a_tree_whose_work_is_logged() {
-        let queue = with_open_chat().await;
-        queue.record_progress("river.chat", BatchProgress::Logged);
+        let queue = with_open_chat();
+        queue.record_progress(EVENT, BatchProgress::Logged);
         advance(Duration::from_secs(1)).await;
         let hung = EventId { seq: 5, ..EVENT };
-        queue.open_batch("river.mail", vec![hung]).await;
+        queue.open_batch("river.mail", vec![hung]);
         advance(STALL_THRESHOLD).await;
 
         queue.end_run(RunEnd::Stopped);
@@ -531,7 +556,7 @@ mod tests {
             let queue = EventQueueHandle::default();
             queue.begin_run(7);
             queue.adopt(stored);
-            queue.open_batch("river.chat", vec![EVENT]).await;
+            queue.open_batch("river.chat", vec![EVENT]);
             stored = queue.next_unstored().await;
         }
 

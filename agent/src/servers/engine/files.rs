@@ -19,6 +19,7 @@ use crate::servers::engine::config_files::{is_written_for_user, write_for_user};
 
 /// Returns whether the directory holds exactly `files`, and the engine's user can read them. Blocks.
 pub fn are_installed(settings: &AgentSettings, files: &EngineFiles) -> bool {
+    let Ok(files) = files.as_installed() else { return false };
     let dir = StateFileKind::EngineFiles.path(settings);
     let user = settings.engine.user.as_deref();
     count_files(&dir).is_ok_and(|count| count == files.iter().count())
@@ -39,6 +40,7 @@ pub fn install(settings: &AgentSettings, files: &EngineFiles) -> Result<(), Faul
         )
     };
 
+    let files = &files.as_installed().map_err(|err| fault(err.to_string()))?;
     if !are_installed(settings, files) {
         if_exists(fs::remove_dir_all(&dir)).map_err(|err| fault(err.to_string()))?;
         for (path, text) in files.iter() {

@@ -13,7 +13,7 @@ use crate::config::UploadGuard;
 use crate::error::CliError;
 use crate::plan::engine_files;
 use crate::record::deployment;
-use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions};
+use crate::record::launch_options::{EngineEnvAndFiles, StoredEngineLaunchOptions, with_nims};
 
 impl Change<'_> {
     pub(super) fn set_launch_options(&mut self, inputs: &NewForestInputs<'_>) -> Result<(), CliError> {
@@ -28,6 +28,10 @@ impl Change<'_> {
                     guard.check_file(path, text.as_bytes())?;
                 }
             }
+        }
+
+        if launch.files.is_empty() {
+            with_nims(self.target.document.engine_files.clone(), &inputs.launch_options.nims)?;
         }
 
         // A plant that is resumed without these options keeps the signed ones.
@@ -61,7 +65,7 @@ impl Change<'_> {
                 .ui
                 .print_info("the spec has no engine.files, so NimsForest keeps its current files");
         }
-        if env.is_empty() && engine.files.is_empty() {
+        if env.is_empty() && engine.files.is_empty() && engine.nims.is_empty() {
             return Ok(());
         }
 
@@ -80,8 +84,16 @@ impl Change<'_> {
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
 
-        let args = EngineEnvAndFileArgs { env, env_file: None, files: engine.files.clone() };
-        let inputs = EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?;
+        let args = EngineEnvAndFileArgs {
+            env,
+            env_file: None,
+            files: engine.files.clone(),
+            nims: engine.nims.clone(),
+        };
+        let mut inputs = EngineEnvAndFiles::read(&args, self.executor.cx.upload_guard())?;
+        if inputs.files.is_empty() && !engine.nims.is_empty() {
+            inputs.files = with_nims(document.engine_files.clone(), &engine.nims)?;
+        }
         // A spec can name any file on this machine.
         let dir = self.executor.options.spec_source.as_ref().and_then(|source| source.directory());
         let shown = dir.map(|dir| inputs.files_below(&dir)).unwrap_or_default();

@@ -4,7 +4,7 @@ use forest_basics::binary::EngineKind;
 use forest_basics::error::ReportedError;
 use forest_basics::id::NodeId;
 use forest_basics::reason::HealthStatus;
-use forest_core::health::NimsforestRole;
+use forest_core::health::{ApplicationSummary, NimsforestRole};
 use jiff::{SignedDuration, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -119,6 +119,11 @@ pub fn grow_report(
         reasons.push(format!("unreachable nodes: {names}"));
     }
     reasons.extend(probes.iter().filter_map(describe_unhealthy_node));
+    reasons.extend(
+        ApplicationSummary::of(probes.iter().filter_map(NodeProbeResult::report))
+            .into_iter()
+            .flat_map(ApplicationSummary::describe_busy_nims),
+    );
 
     GrowCommandReport {
         forest_id: forest.to_owned(),

@@ -29,6 +29,9 @@ pub(super) fn render(summary: ApplicationSummary<'_>, now: Timestamp) -> Text {
     for refusal in summary.describe_refusals() {
         lines.push(Text::field("refused", refusal));
     }
+    for nim in summary.describe_busy_nims() {
+        lines.push(Text::field("busy", nim));
+    }
     if let Some(NimsforestFailure { time, message }) = summary.last_failure {
         // It may quote a sender, whose backticks must not be displayed as a command.
         let failure = format!("{} ago: {}", age(*time), sanitize::line(message).replace('`', "'"));

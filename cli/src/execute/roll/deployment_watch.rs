@@ -115,8 +115,11 @@ fn find_affected(previous: &EngineFiles, current: &EngineFiles) -> BTreeSet<Stri
             .iter()
             .any(|(path, text)| Path::new(path).file_name() == name && previous.get(path) != Some(text))
     };
-    let (mut pending, mut others): (Vec<_>, Vec<_>) =
-        config.components().into_iter().partition(|it| !old_components.contains(it) || has_changed_file(it));
+    let has_other_settings = |it: &Component<'_>| previous.nims().get(it.name) != current.nims().get(it.name);
+    let (mut pending, mut others): (Vec<_>, Vec<_>) = config
+        .components()
+        .into_iter()
+        .partition(|it| !old_components.contains(it) || has_changed_file(it) || has_other_settings(it));
 
     let mut labels = BTreeSet::new();
     while let Some(component) = pending.pop() {

@@ -31,6 +31,9 @@ pub struct NimsforestEventsReport {
     /// The sources whose latest requests NimsForest has all refused, by name. Only the active node reports them.
     #[serde(default)]
     pub refusing_sources: BTreeMap<String, SourceRefusals>,
+    /// The nims for which events have had to wait in the last minute, by name. Only the active node reports them.
+    #[serde(default)]
+    pub busy_nims: Vec<String>,
     /// Number of refused webhooks that were dropped early, to make room. Only the active node reports it.
     #[serde(default)]
     pub dropped_webhooks: u64,
@@ -75,6 +78,16 @@ pub struct ComponentResults {
     /// The time at which it last got an input, in any run.
     #[schemars(with = "Option<Rfc3339Schema>")]
     pub last_input_at: Option<Timestamp>,
+}
+
+impl ComponentResults {
+    /// Adds the counts and the error of `later` results.
+    pub fn add(&mut self, later: Self) {
+        self.succeeded += later.succeeded;
+        self.ignored += later.ignored;
+        self.failed += later.failed;
+        self.last_error = later.last_error.or(self.last_error.take());
+    }
 }
 
 /// The requests for a source that NimsForest has refused since it last accepted one.
@@ -156,6 +169,14 @@ impl<'a> ApplicationSummary<'a> {
         let describe_drops =
             |count| format!("dropped {} early, to make room", format_count(count, "refused webhook"));
         sources.map(|(source, refusals)| refusals.describe(source)).chain(dropped.map(describe_drops))
+    }
+
+    /// Returns a sentence for each nim for which events wait.
+    pub fn describe_busy_nims(self) -> impl Iterator<Item = String> {
+        self.active.into_iter().flat_map(|events| &events.busy_nims).map(|name| {
+            let name = sanitize::line(name).replace('`', "'");
+            format!("events wait for nim {name}; raise engine.nims.{name}.copies in the spec, so that it works on more at once")
+        })
     }
 }
 

@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer};
 
+use super::copies::RelayedNim;
+
 /// Starts every subject of `RIVER`.
 const RIVER_PREFIX: &str = "river.";
 /// The types of the sources that NimsForest serves on its webhook port.
@@ -27,6 +29,9 @@ pub struct ForestYaml {
     pub nims: Option<BTreeMap<String, ConfiguredSubscriber>>,
     /// The components that send replies.
     pub songbirds: Option<BTreeMap<String, ConfiguredSongbird>>,
+    /// In the file that a node has installed, the nims of which `nims` are the [copies](super::copies).
+    #[serde(default, rename = "x-relayed-nims")]
+    pub relayed_nims: Vec<RelayedNim>,
 }
 
 /// A webhook, a poll or a timer that stores events in `RIVER`.

@@ -1,5 +1,6 @@
 //! The `engine` section of the forest spec.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use forest_basics::binary::EngineKind;
@@ -11,6 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::is_default;
+use crate::nimsforest::copies::NimSpec;
 
 /// The program that provides each node's NATS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -46,6 +48,10 @@ pub struct EngineSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of paths"))]
     pub files: Vec<PathBuf>,
+    /// The settings of the nims in forest.yaml, by their names. They are deployed with the files. Default: none, or without
+    /// `files` the current ones.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub nims: BTreeMap<String, NimSpec>,
     /// Whether NimsForest's routes go through a WireGuard tunnel. Turn it off only if the network between the machines is
     /// encrypted already. Default: `true`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -75,6 +81,9 @@ impl EngineSpec {
         if self.version.is_some_and(|version| version < MIN_SUPPORTED_VERSION) {
             let remedy = format!("use {MIN_SUPPORTED_VERSION} or newer");
             return Err(section.problem_at("version", "is too old", remedy));
+        }
+        for (name, nim) in section.at("nims").pairs()? {
+            self.nims.get(name).map_or(Ok(()), |spec| spec.validate(&nim))?;
         }
         for name in section.at("env").list()? {
             // The error does not repeat the text, which may include a secret value.

@@ -10,10 +10,14 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::nimsforest::copies::{self, InvalidNims, NimSpec};
 use crate::nimsforest::forest_yaml::ForestYaml;
 
 /// The file name of NimsForest's main configuration file, which refers to the other files.
 pub const FOREST_YAML: &str = "forest.yaml";
+
+/// The entry with `engine.nims` as JSON. Those settings must suit the files, so they are deployed and rolled back with them.
+const NIMS_ENTRY: &str = ".morpheus-nims.json";
 
 /// Maximum size of all files as JSON, in bytes. The signed document may have 2 MiB, and holds two sets during a deployment.
 pub const MAX_ENGINE_FILES_BYTES: usize = 512 << 10;
@@ -78,7 +82,46 @@ impl EngineFiles {
 
     /// Returns the path and the text of each file, in the order of the paths.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(path, text)| (path.as_str(), text.as_str()))
+        self.0
+            .iter()
+            .map(|(path, text)| (path.as_str(), text.as_str()))
+            .filter(|(path, _)| *path != NIMS_ENTRY)
+    }
+
+    /// Returns the settings of the nims, by their names.
+    #[must_use]
+    pub fn nims(&self) -> BTreeMap<String, NimSpec> {
+        self.get(NIMS_ENTRY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    }
+
+    /// Returns the same files with other settings of the nims, which [`Self::check_nims`] must accept.
+    #[must_use]
+    pub fn with_nims(mut self, nims: &BTreeMap<String, NimSpec>) -> Self {
+        self.0.remove(NIMS_ENTRY);
+        if !nims.is_empty() {
+            self.0.insert(NIMS_ENTRY.to_owned(), json!(nims).to_string());
+        }
+        self
+    }
+
+    /// Checks that the nims can have their settings.
+    ///
+    /// # Errors
+    /// Returns the first reason why they cannot.
+    pub fn check_nims(&self) -> Result<(), InvalidNims> {
+        copies::check(self.forest_yaml_text(), &self.nims(), &Vec::from_iter(self.iter()))
+    }
+
+    /// Returns the files that a node gives NimsForest.
+    ///
+    /// # Errors
+    /// Fails if the nims cannot be copied.
+    pub fn as_installed(&self) -> Result<Self, InvalidNims> {
+        let mut installed = self.clone().with_nims(&BTreeMap::new());
+        if let Some(path) = self.forest_yaml() {
+            installed.0.insert(path.to_owned(), copies::render(self.forest_yaml_text(), &self.nims())?);
+        }
+        Ok(installed)
     }
 
     /// Returns the text of the file at `path`.
@@ -137,5 +180,54 @@ mod tests {
     fn size_limit_counts_the_escapes_of_json() {
         assert!(parse_with("a", &"a".repeat(MAX_ENGINE_FILES_BYTES / 2)).is_ok());
         assert!(parse_with("a", &"\n".repeat(MAX_ENGINE_FILES_BYTES / 2)).is_err());
+    }
+
+    const NIMS_CONFIG: &str = "trees:\n  in: { watches: chat, publishes: song.in, script: in.lua }\n\
+        nims:\n  chat: { subscribes: song.in, publishes: 'song.{chat_id}', prompt: chat.md }\n\
+        \x20 mail: { subscribes: mail, publishes: sent, prompt: mail.md }\nsongbirds:\n  bird: { listens: song.1 }\n";
+
+    fn with_copies(config: &str, script: &str, nim: &str, copies: usize) -> EngineFiles {
+        let files: EngineFiles =
+            serde_json::from_value(json!({"forest.yaml": config, "in.lua": script})).unwrap();
+        files.with_nims(&[(nim.to_owned(), NimSpec { copies: Some(copies), order_by: None })].into())
+    }
+
+    #[test]
+    fn installed_file_has_copies_of_every_nim_and_the_other_sections_unchanged() {
+        for text in
+            [NIMS_CONFIG.to_owned(), format!("\u{feff}{}", NIMS_CONFIG.replace('\n', "\r\n").trim_end())]
+        {
+            let files = with_copies(&text, "", "chat", 2);
+
+            let installed = files.as_installed().unwrap().config().unwrap();
+
+            let names: Vec<_> =
+                installed.components().iter().map(crate::nimsforest::forest_yaml::Component::label).collect();
+            assert_eq!(names, ["tree in", "nim chat#1", "nim chat#2", "nim mail#1", "songbird bird"]);
+            assert_eq!(
+                installed.nims.unwrap()["chat#2"].publishes,
+                "_FOREST_AGENT.nim.63686174.2.out.song.{chat_id}"
+            );
+            assert_eq!(installed.relayed_nims[0].subscribes, "song.in");
+            assert_eq!((files.forest_yaml_text(), files.iter().count()), (text.as_str(), 2));
+        }
+    }
+
+    #[test]
+    fn settings_that_cannot_work_are_refused() {
+        let stateful = "os.setenv('CHAT', input.id)";
+        let anchored = NIMS_CONFIG.replace("chat: {", "chat: &a {").replace("{ listens: song.1 }", "*a");
+
+        assert!(matches!(
+            with_copies(NIMS_CONFIG, "", "chats", 2).check_nims(),
+            Err(InvalidNims::Unknown(..))
+        ));
+        assert!(matches!(
+            with_copies(NIMS_CONFIG, stateful, "chat", 2).check_nims(),
+            Err(InvalidNims::SharedState(..))
+        ));
+        assert_eq!(with_copies(&anchored, "", "chat", 2).check_nims(), Err(InvalidNims::Layout));
+        assert_eq!(with_copies(NIMS_CONFIG, stateful, "chat", 1).check_nims(), Ok(()));
+        assert_eq!(with_copies(NIMS_CONFIG, stateful, "mail", 2).check_nims(), Ok(()));
     }
 }

@@ -248,7 +248,7 @@ fn check_engine(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), ConfigP
             let remedy = "set `kind: nimsforest`, or select a release of nats-server with engine.version";
             return Err(root.problem_at("engine.binary", "a URL applies only to NimsForest", remedy));
         }
-        return match ["engine.standby_binary", "engine.files", "engine.encrypt_routes"]
+        return match ["engine.standby_binary", "engine.files", "engine.nims", "engine.encrypt_routes"]
             .into_iter()
             .find_map(|key| root.get(key))
         {

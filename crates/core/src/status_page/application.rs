@@ -22,6 +22,9 @@ pub(super) fn render_section(summary: ApplicationSummary<'_>, now: Timestamp) ->
         @for refusal in summary.describe_refusals() {
             p .refusing-source { span .muted { "Refused: " } (refusal) }
         }
+        @for nim in summary.describe_busy_nims() {
+            p .busy-nim { span .muted { "Busy: " } (nim) }
+        }
         @if let Some(failure) = summary.last_failure {
             // It may quote a sender, whose backticks must not become a command.
             p #last-failure { span .muted { "Last failure, " (render_age(failure.time, now)) ": " } (failure.message) }

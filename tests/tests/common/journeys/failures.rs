@@ -68,6 +68,11 @@ pub(super) fn failed_work_is_kept_tried_again_and_shown(journey: &mut Journey) {
     deployment_that_ignores_every_event_is_warned_of(forest, &app);
 }
 
+pub(super) fn failed_work_of_eight_copies_is_kept_too(journey: &mut Journey) {
+    journey.forest.nim_copies = 8;
+    failed_work_is_kept_tried_again_and_shown(journey);
+}
+
 /// The shop with scripts that fail on request, a slow tree, and notifications.
 struct FragileShop {
     shop: DeployedShop,
@@ -238,7 +243,8 @@ fn outages_lose_no_chat_and_delay_no_other_tree(forest: &JourneyForest, app: &Fr
     app.set_faults(forest, None, false);
     assert_eq!(app.wait_for_replies(forest, &chats), Vec::from_iter(chats));
     let log = fs::read_to_string(forest.state_dir(&node).join("log/engine.log")).unwrap();
-    assert_eq!(log.matches("[Nim:chat] Dropped leaf to").count(), 40, "an answer was paid for twice");
+    let answers = log.lines().filter(|line| line.contains("[Nim:chat") && line.contains("] Dropped leaf to"));
+    assert_eq!(answers.count(), 40, "an answer was paid for twice");
 
     let mut alerts = wait_for_value("both outages are resolved", || app.alerts(), |alerts| alerts.len() >= 4);
     alerts.sort_by_key(|alert| alert.contains("telegram"));

@@ -54,6 +54,8 @@ pub(super) struct JourneyForest {
     pub(super) runs_nimsforest: bool,
     /// Whether the spec has the accounts of the example.
     pub(super) has_accounts: bool,
+    /// The number of copies that every spec gives the shop's nim.
+    pub(super) nim_copies: usize,
     pub(super) bucket: Option<BackupBucket>,
     /// The CA of a cloud forest whose every spec has a TLS port with `certificate: auto`.
     pub(super) pebble: Option<PebbleServer>,
@@ -75,6 +77,7 @@ impl JourneyForest {
             runs_nimsforest: false,
             has_accounts: false,
             bucket: None,
+            nim_copies: 1,
             pebble: None,
             used_machines: Cell::new(0),
             idle_device: None,
@@ -245,6 +248,7 @@ impl JourneyForest {
         let accounts = if self.has_accounts { example_accounts() } else { "" };
         let backup = self.bucket.as_ref().map(BackupBucket::spec_section).unwrap_or_default();
         let https = self.pebble.as_ref().map(shop::automatic_https_keys).unwrap_or_default();
+        let keys = shop::with_copies(keys, self.nim_copies);
         let spec = format!("name: grove\n{ingress}\n{accounts}\n{backup}\n{https}\n{keys}\n");
         fs::write(self.home().join("spec.yaml"), spec).unwrap();
         self.command("apply -f spec.yaml --timeout 5m")

@@ -247,6 +247,15 @@ journeys! {
         queue::planned_stops_repeat_nothing_and_wait_for_no_backlog(3),
     }
 
+    Slow nimsforest_copies on cloud_nimsforest {
+        queue::copies_answer_several_chats_at_once_and_each_in_order(1),
+        queue::kill_loses_no_event(1),
+    }
+
+    Slow nimsforest_copies_failures on cloud_nimsforest {
+        failures::failed_work_of_eight_copies_is_kept_too(1),
+    }
+
     Slow nimsforest_failures on cloud_nimsforest {
         failures::failed_work_is_kept_tried_again_and_shown(1),
     }

@@ -7,11 +7,14 @@ use std::time::Instant;
 
 use forest_tests::client::publish_with_retry;
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::nimsforest::{self, HumusTaskCounter, MAX_REPEATED_EVENTS, publish_burst, shop};
+use forest_tests::nimsforest::shop::{self, Webhook};
+use forest_tests::nimsforest::{self, HumusTaskCounter, MAX_REPEATED_EVENTS, publish_burst};
 use forest_tests::process;
-use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::wait::{WAIT_TIMEOUT, wait_for_value, wait_until};
+use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::Value;
+use tokio::time::timeout;
 
 use super::agreement::{Journey, doctor_findings};
 use super::deploy::wait_until_in_soil;
@@ -28,6 +31,43 @@ fn send_slow_chats(forest: &JourneyForest, shop: &DeployedShop, chats: Range<u64
 
 fn nimsforest_pid(forest: &JourneyForest) -> u32 {
     serde_json::from_value(forest.health(&node_with_role(forest, "active"))["engine"]["pid"].take()).unwrap()
+}
+
+/// Leaves the nim with eight copies.
+pub(super) fn copies_answer_several_chats_at_once_and_each_in_order(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let shop = DeployedShop::open(forest);
+    let chats = send_slow_chats(forest, &shop, 10..18);
+    if !chats.is_empty() {
+        let names_setting = |line| forest.run(line).stdout.contains("engine.nims.chat.copies");
+        wait_until("`grow` names the setting", || names_setting("grow grove").then_some(()));
+    }
+
+    journey.forest.nim_copies = 8;
+    let forest = &journey.forest;
+    let shop = DeployedShop::open(forest);
+    let spec = forest.run_ok("export grove").to_string();
+    assert!(spec.contains(shop::CHAT_FIELD), "{spec}");
+    assert_eq!(wait_for_replies(forest, chats.clone()), Vec::from_iter(chats.clone()));
+    if chats.is_empty() {
+        return;
+    }
+
+    let client = forest.connect();
+    let mut answers = client.run(async |js| js.client().subscribe("song.telegram.reply").await.unwrap());
+    let post = shop.poster(forest, &forest.nodes()[0]);
+    let sent = [(1, "DELAY=6"), (1, "second"), (2, "DELAY=1"), (2, "second"), (1, "third")];
+    for (chat, text) in sent {
+        post(Webhook::chat(chat, text));
+    }
+
+    let texts = sent.map(|_| {
+        let answer = client.run(async |_| timeout(WAIT_TIMEOUT, answers.next()).await.unwrap().unwrap());
+        let leaf: Value = serde_json::from_slice(&answer.payload).unwrap();
+        format!("{} {}", leaf["data"]["chat_id"].as_str().unwrap(), leaf["data"]["text"].as_str().unwrap())
+    });
+    assert_eq!(texts, ["2 DELAY=1", "2 second", "1 DELAY=6", "1 second", "1 third"]);
+    client.run(async move |_| drop(answers));
 }
 
 pub(super) fn kill_loses_no_event(journey: &mut Journey) {
@@ -49,7 +89,7 @@ pub(super) fn kill_loses_no_event(journey: &mut Journey) {
     wait_until("HUMUS is readable", || tasks.refresh(&client).then_some(()));
     let repeated_chats = replies.len() - chats.count();
     println!("kill -9: {} payments and {repeated_chats} chats were repeated", tasks.duplicates(&payments));
-    assert!(tasks.duplicates(&payments) <= MAX_REPEATED_EVENTS && repeated_chats <= 1);
+    assert!(tasks.duplicates(&payments) <= MAX_REPEATED_EVENTS && repeated_chats <= forest.nim_copies);
 }
 
 pub(super) fn planned_stops_repeat_nothing_and_wait_for_no_backlog(journey: &mut Journey) {

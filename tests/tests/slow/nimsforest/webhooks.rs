@@ -23,7 +23,7 @@ const MORE_SOURCES: &str = "sources:
   broken: { type: http_webhook, path: /broken, publishes: river..invalid }
 ";
 /// The subject of a stored request for `audit` that takes its whole quota.
-const FULL_QUOTA_SUBJECT: &str = "_FOREST_AGENT.webhook.stored.6175646974.waiting.-.16384";
+const FULL_QUOTA_SUBJECT: &str = "_FOREST_AGENT.webhook.stored.6175646974.waiting.-.65535";
 /// The number of the payment that the source `branch` refuses at first.
 const BRANCH_PAYMENT: u64 = 7;
 

@@ -34,6 +34,9 @@ use crate::common::cloud::cloud_with_backing;
 /// The nodes renew after half of it, so a wait for that ends before its timeout.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(200);
 
+/// The number of copies that the README gives the nim.
+const NIM_COPIES: usize = 4;
+
 /// The chats that the reader admits. A group's id is negative, and has more than 32 bits.
 const ADMITTED_CHATS: Range<i64> = 1..400;
 const GROUP_CHAT: i64 = -1_001_234_567_890;
@@ -280,7 +283,7 @@ fn kill_loses_no_chat_and_no_payment(bot: &BotFixture) {
     let count_missing = || tasks.refresh(&client).then(|| tasks.missing(&payments).len());
     wait_for_value("every payment has a task", count_missing, |missing| *missing == Some(0));
     println!("kill -9: {} payments and {repeated_chats} chats were repeated", tasks.duplicates(&payments));
-    assert!(tasks.duplicates(&payments) <= MAX_REPEATED_EVENTS && repeated_chats <= 1);
+    assert!(tasks.duplicates(&payments) <= MAX_REPEATED_EVENTS && repeated_chats <= NIM_COPIES);
 
     let status = bot.run("morpheus status nims --wait").stdout;
     assert_eq!(status.matches("signal 9").count(), 1, "{status}");

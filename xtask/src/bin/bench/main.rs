@@ -5,6 +5,7 @@ mod backup;
 mod bare;
 mod build;
 mod declarations;
+mod events;
 mod failover;
 mod lifecycle;
 mod maintenance;
@@ -65,7 +66,12 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("recovery", recovery::run),
         ("failover", failover::run),
         ("switchover", switchover::run),
+        ("burst", switchover::run_burst),
         ("queue", queue::run),
+        ("events/chats", events::run_chats),
+        ("events/one-node", events::run_one_node),
+        ("events/three-nodes", events::run_three_nodes),
+        ("events/large", events::run_large),
         ("tunnel", tunnel::run),
         ("register", register::run),
     ];

@@ -62,8 +62,19 @@ fn start_forest(
     nodes: usize,
 ) -> (NimsforestFixture, BlockingJetStreamTestClient) {
     let mut forest = NimsforestFixture::new(nodes);
+    let client = start_nodes(&mut forest, build, nodes, "");
+    (forest, client)
+}
+
+/// Starts `nodes` with this line in their `engine` section, and returns such a client.
+pub(crate) fn start_nodes(
+    forest: &mut NimsforestFixture,
+    build: &BenchmarkedBinaries,
+    nodes: usize,
+    engine_config: &str,
+) -> BlockingJetStreamTestClient {
     for size in 1..=nodes {
-        let mut node = forest.next_node().prepare();
+        let mut node = forest.next_node().engine_config(engine_config).prepare();
         node.start_with_binary(&build.agent_binary());
         forest.nodes.push(node);
         forest.wait_until_healthy(if size < 3 { size + 1 } else { size });
@@ -79,8 +90,7 @@ fn start_forest(
         (is_active && is_settled("HUMUS") && is_settled("KV_SOIL")).then_some(())
     });
 
-    let client = forest.client(1);
-    (forest, client)
+    forest.client(1)
 }
 
 #[expect(clippy::disallowed_methods, reason = "the delay spaces the events")]

@@ -6,7 +6,7 @@
 use std::fs;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use forest_tests::certificate::{CERTIFICATE_FILE, ExternalCa};
@@ -22,6 +22,7 @@ use crate::median;
 
 const RUNS: u64 = 5;
 const WEBHOOKS_PER_SECOND: u32 = 15;
+const BURST_PER_SECOND: u32 = 300;
 /// The greatest ratio of our slowest request to the other build's longest window of refusals.
 const TARGET_RATIO: f64 = 0.65;
 
@@ -120,12 +121,7 @@ fn measure(build: &BenchmarkedBinaries) -> anyhow::Result<[WebhookLoadStats; 2]>
     let forest = CloudForest::plant(build)?;
     let transport = forest.deploy_shop()?;
 
-    let status = wait_until("the forest is healthy", || forest.run("status grove").ok());
-    let nodes = status["nodes"].as_array().context("`morpheus status` lists no nodes")?;
-    let addresses: Option<Vec<IpAddr>> = nodes.iter().map(|node| node["ip"].as_str()?.parse().ok()).collect();
-    let addresses = addresses.context("a node has no valid address")?;
-    let standby = nodes.iter().find(|node| node["health"]["role"] == "standby");
-    let standby = standby.and_then(|node| node["node_id"].as_str()).context("no node is a standby")?;
+    let (standby, addresses) = forest.standby_and_addresses()?;
 
     // The deployment has restarted NimsForest. These webhooks do not count, and give the forest time to settle.
     let start_sender = || {
@@ -144,6 +140,40 @@ fn measure(build: &BenchmarkedBinaries) -> anyhow::Result<[WebhookLoadStats; 2]>
         Ok(sender.stop())
     };
     Ok([run_under_load(&format!("node promote grove {standby}"))?, run_under_load("node restart grove")?])
+}
+
+/// Counts the webhooks of a burst that are refused during a switchover, and by the survivors of the active node's death.
+pub(crate) fn run_burst() -> anyhow::Result<()> {
+    println!("== a switchover and a death under {BURST_PER_SECOND} HTTPS webhooks a second");
+    let forest = CloudForest::plant(&builds_to_compare()[0])?;
+    let transport = forest.deploy_shop()?;
+    let (standby, addresses) = forest.standby_and_addresses()?;
+    let start_sender = |nodes: &[IpAddr]| {
+        let network = forest.cloud.network();
+        let sender =
+            WebhookLoadSender::start(network, CLI_HOST, transport.clone(), nodes.to_vec(), BURST_PER_SECOND);
+        sender.wait_for_more();
+        sender
+    };
+    let print = |label: &str, stats: &WebhookLoadStats| {
+        SwitchoverImpact::of(stats).print(label);
+        println!("    accepted {}, of which stored {}", stats.accepted().len(), stats.stored().len());
+    };
+
+    let sender = start_sender(&addresses);
+    forest.run(&format!("node promote grove {standby} --timeout 5m"))?;
+    print("switchover", &sender.stop());
+
+    let sender = start_sender(&addresses[1..]);
+    forest.cloud.crash_machine(&standby);
+    let died_at = Instant::now();
+    wait_until("a survivor takes webhooks", || {
+        let post = || transport.post_for_status(addresses[1], shop::Webhook::payment(0));
+        forest.cloud.network().in_namespace(CLI_HOST, post).ok().filter(|status| *status == 200)
+    });
+    sender.wait_for_more();
+    print("death", &sender.stop().sent_after(died_at));
+    Ok(())
 }
 
 /// A forest `grove` of three NimsForest nodes. Dropping it removes its cloud.
@@ -180,6 +210,16 @@ impl CloudForest {
 
         self.run("apply -f spec.yaml --timeout 5m")?;
         Ok(WebhookTransport::https(&self.cli.path(CERTIFICATE_FILE)))
+    }
+
+    /// Waits until the forest is healthy. Returns the id of a standby, and all addresses, beginning with its own.
+    fn standby_and_addresses(&self) -> anyhow::Result<(String, Vec<IpAddr>)> {
+        let mut status = wait_until("the forest is healthy", || self.run("status grove").ok());
+        let nodes = status["nodes"].as_array_mut().context("`morpheus status` lists no nodes")?;
+        nodes.sort_by_key(|node| node["health"]["role"] != "standby");
+        let addresses: Option<_> = nodes.iter().map(|node| node["ip"].as_str()?.parse().ok()).collect();
+        let standby = nodes[0]["node_id"].as_str().context("a node has no id")?;
+        Ok((standby.to_owned(), addresses.context("a node has no valid address")?))
     }
 
     /// Runs `morpheus LINE`, and returns its output unless it fails.

@@ -4,6 +4,8 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
+use futures::future::OptionFuture;
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::*;
@@ -28,6 +30,8 @@ struct FakeTree {
     time_per_event: Duration,
     behaviour: fn(Call) -> Verdict,
     has_room: bool,
+    /// The free copies of its nim, if it has any.
+    copies: Option<Semaphore>,
     waiting: RefCell<BTreeSet<u64>>,
     calls: RefCell<Vec<Call>>,
     ended: RefCell<Vec<(u64, Ending)>>,
@@ -41,6 +45,7 @@ impl FakeTree {
             time_per_event: Duration::from_millis(10),
             behaviour,
             has_room: true,
+            copies: None,
             waiting: RefCell::new((1..=event_count).collect()),
             calls: RefCell::default(),
             ended: RefCell::default(),
@@ -76,7 +81,11 @@ impl FakeTree {
 
 impl Tree for &FakeTree {
     fn max_batch_size(&self) -> usize {
-        32
+        if self.copies.is_some() { 1 } else { 32 }
+    }
+
+    fn takes_concurrent_events(&self) -> bool {
+        self.copies.is_some()
     }
 
     async fn read(&self, first_seq: u64, limit: usize) -> anyhow::Result<Vec<StoredEvent>> {
@@ -91,8 +100,15 @@ impl Tree for &FakeTree {
         Poller::without_timeout(RESCAN_INTERVAL).pause().await;
     }
 
-    async fn attempt(&self, batch: &[StoredEvent], leaves: &[Leaf]) -> anyhow::Result<Attempt> {
-        self.queue.open_batch(FILTER, batch.iter().map(StoredEvent::id).collect()).await;
+    async fn attempt(
+        &self,
+        batch: &[StoredEvent],
+        leaves: &[Leaf],
+        pace: Pace<'_>,
+    ) -> anyhow::Result<Attempt> {
+        assert!(self.queue.open_batch(FILTER, batch.iter().map(StoredEvent::id).collect()));
+        let _copy = OptionFuture::from(self.copies.as_ref().map(Semaphore::acquire)).await;
+        drop(pace.has_room);
         let mut attempt = Attempt::default();
         for event in batch {
             Poller::without_timeout(self.time_per_event).pause().await;
@@ -104,7 +120,8 @@ impl Tree for &FakeTree {
             attempt.results.entry(STAGE.to_owned()).or_default().succeeded +=
                 u64::from(verdict == Verdict::Finished);
             if matches!(verdict, Verdict::Outage(..)) && batch.len() == 1 {
-                attempt.unhandled_leaves = vec![Leaf { subject: "song".to_owned(), payload: Bytes::new() }];
+                attempt.unhandled_leaves =
+                    vec![Leaf { subject: "song".to_owned(), payload: Bytes::new(), nim: None }];
             }
             attempt.verdicts.push(Some(verdict));
             attempt.duration += self.time_per_event;
@@ -217,4 +234,31 @@ async fn slow_tree_gets_single_events_and_is_never_stalled() {
 
     assert!(tree.calls.borrow().iter().all(|call| call.batch_size == 1));
     assert_eq!((tree.finished().len(), tree.queue.longest_stall()), (39, None));
+}
+
+fn with_eight_copies(tree: FakeTree) -> FakeTree {
+    FakeTree { copies: Some(Semaphore::new(8)), time_per_event: Duration::from_secs(3), ..tree }
+}
+
+#[tokio::test(start_paused = true)]
+async fn eight_copies_finish_eight_times_as_many_events_and_repeat_none() {
+    let tree =
+        with_eight_copies(FakeTree::new(200, |call| fails_if(call.seq == 7, Verdict::Failed(String::new()))));
+
+    tree.feed_for(Duration::from_secs(61)).await;
+
+    assert_eq!((tree.finished().len(), tree.parked().len(), tree.calls.borrow().len()), (159, 1, 160));
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_try_only_one_event_during_an_outage_and_all_work_again_after_it() {
+    let tree = with_eight_copies(FakeTree::new(80, |call| {
+        fails_if(call.time < Duration::from_mins(2), outage(OutageKind::Unavailable))
+    }));
+
+    tree.feed_for(Duration::from_secs(200)).await;
+
+    assert_eq!(tree.finished().len(), 80);
+    let is_retry = |call: &&Call| (10..120).contains(&call.time.as_secs());
+    assert!(tree.calls.borrow().iter().filter(is_retry).all(|call| call.seq == 1));
 }

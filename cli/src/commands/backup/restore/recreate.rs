@@ -151,6 +151,7 @@ pub(super) async fn recreate_if_lost(
     let inputs = NewForestInputs {
         launch_options: EngineEnvAndFileArgs {
             files: recreate.files.clone(),
+            nims: document.engine_files.nims(),
             ..EngineEnvAndFileArgs::default()
         },
         accept_exposure: recreate.accept_exposure,

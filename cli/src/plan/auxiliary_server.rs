@@ -2,6 +2,7 @@
 
 use forest_basics::binary::EngineKind;
 use forest_core::signed_document::ForestDocument;
+use forest_core::spec::ForestSpec;
 use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 
 use crate::plan::declarations::remaining_nodes;
@@ -10,9 +11,14 @@ use crate::record::deployment::{self, SignedBinaries};
 
 /// Returns what a nats-server does beside NimsForest in the forest of `document`, if it needs one.
 pub(crate) fn purpose(document: &ForestDocument) -> Option<&'static str> {
+    purpose_with(document, &document.spec)
+}
+
+/// Like [`purpose`], for a `document` that has yet to get its `spec`.
+pub(crate) fn purpose_with(document: &ForestDocument, spec: &ForestSpec) -> Option<&'static str> {
     if remaining_nodes(document) < MIN_NODES_FOR_FAILOVER {
         Some("a forest of one or two nodes needs it as the witness of its quorum")
-    } else if !document.spec.users().is_empty() {
+    } else if !spec.users().is_empty() {
         Some("the server in NimsForest has no logins, so `users` need it as their ingress server")
     } else {
         None

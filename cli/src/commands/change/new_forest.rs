@@ -27,9 +27,9 @@ use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult};
 use crate::machines::ssh::revocation::inherit_revoked_machines;
 use crate::observe::state::ObservedForest;
 use crate::plan::defaults::ForestDefaults;
-use crate::plan::engine_files;
 use crate::plan::summary::{ChangeAction, PlannedChange};
 use crate::plan::tunnel::wants_tunnel;
+use crate::plan::{auxiliary_server, engine_files};
 use crate::record::deployment;
 use crate::share::registry_client::{first_document, revoked_keys};
 
@@ -232,6 +232,8 @@ impl<'a> Change<'a> {
         let ssh_keys = document.spec.hetzner.ssh_keys.clone();
         document.spec.hetzner = HetznerSpec { ssh_keys, ..spec.hetzner.clone() };
         let nodes = document.membership.ids();
+        self.executor.options.binaries.needs_auxiliary_server =
+            auxiliary_server::purpose_with(document, spec).is_some();
 
         // A mistake in the command is reported before any problem of a machine, such as a port that is in use. A binary of
         // the wrong kind comes first, because it may be the cause of that mistake.

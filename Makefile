@@ -79,6 +79,7 @@ lint: require-linux prerequisites ## check formatting and run clippy
 lint-scripts: ## run ShellCheck on the scripts that are newer than release 0.1
 	@tools/install.sh shellcheck
 	.tools/shellcheck/shellcheck findings/nats-server-keeps-mappings-at-a-reload.sh \
+		findings/nats-server-keeps-a-deleted-consumer-after-a-kill.sh \
 		findings/nats-server-prefers-a-dead-peer-for-a-new-consumer.sh findings/nimsforest-can-be-held-by-its-output.sh
 
 fmt: ## format the code

@@ -120,6 +120,7 @@ pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &BinaryVersionC
             }
         } else {
             downgrade_guard.check_and_record(binary)?;
+            store::remove_observers(&settings.engine.data_dir)?;
         }
 
         identity.record_start()

@@ -1,5 +1,5 @@
-//! Inspects a JetStream store on disk, and moves it aside when a new one is needed. It can delete a group's Raft log,
-//! but never a store.
+//! Inspects a JetStream store on disk, and moves it aside when a new one is needed. It can delete a group's Raft log
+//! and NimsForest's observers, but never a store.
 
 pub mod encryption;
 pub mod format;
@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::nats::account::qualify;
+use forest_core::streams::{RIVER, is_observer_name};
 use forest_host::engine_dir::{EngineOwnedDir, ListingBudget, if_exists};
 
 /// Subdirectory that a nats-server creates in its `store_dir`.
@@ -76,6 +77,22 @@ pub fn move_aside(dir: &Path, label: &str) -> Result<Option<PathBuf>, Fault> {
             Reason::DataDir,
             format!("failed to move {} aside: {err}", dir.join(STORE_SUBDIR).display()),
         )
+    })
+}
+
+/// Deletes NimsForest's observers from the store of a stopped server, which creates those again that still exist. One that
+/// was deleted meanwhile would keep its successor off this node
+/// (`findings/nats-server-keeps-a-deleted-consumer-after-a-kill.sh`).
+pub fn remove_observers(dir: &Path) -> Result<(), Fault> {
+    let Some(consumers) = open_subdir(dir, &format!("{STORE_SUBDIR}/$G/streams/{RIVER}/obs"))? else {
+        return Ok(());
+    };
+    let remove = |names: Vec<String>| {
+        names.iter().filter(|name| is_observer_name(name)).try_for_each(|name| consumers.remove(name))
+    };
+    consumers.list().and_then(remove).map_err(|err| {
+        let path = consumers.untrusted_path().display();
+        Fault::new(Reason::DataDir, format!("failed to delete NimsForest's consumers in {path}: {err}"))
     })
 }
 
@@ -230,6 +247,19 @@ mod tests {
         assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::NeverJoined));
         fs::write(log.join("1.blk"), "x").unwrap();
         assert_eq!(classify(dir.path()), Ok(JetStreamStoreContentKind::Clustered));
+    }
+
+    #[test]
+    fn only_the_observers_of_river_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        remove_observers(dir.path()).unwrap();
+        let paths = ["RIVER/obs/observer-1", "RIVER/obs/audit", "ORDERS/obs/observer-1"]
+            .map(|path| dir.path().join("jetstream/$G/streams").join(path));
+        paths.iter().try_for_each(fs::create_dir_all).unwrap();
+
+        remove_observers(dir.path()).unwrap();
+
+        assert_eq!(paths.map(|path| path.exists()), [false, true, true]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Reason codes: stable, machine-readable identifiers of the failures that a program may need to distinguish. The
 //! message that accompanies a code may change in any release, but the code may not.
 //!
-//! Every code that either program reports is in the table below or in [`commands`], from which `docs/reference/health.md` is generated. Errors
+//! Every code that either program reports is in the table below or in `commands`, from which `docs/reference/health.md` is generated. Errors
 //! carry a [`Reason`], and a code that was read from another program is a [`ReceivedReasonCode`].
 
 mod classes;

@@ -98,7 +98,8 @@ impl ConnActivity {
 
     /// Returns a check of whether the request that is now in progress still is.
     pub(super) fn follow_request(&self) -> impl Fn() -> bool + use<> {
-        let (state, now) = (Arc::downgrade(&self.0), Instant::now());
+        let state = Arc::downgrade(&self.0);
+        let now = Instant::now();
         move || state.upgrade().map(|state| *state.lock()).is_some_and(|it| it.has_request && it.since <= now)
     }
 

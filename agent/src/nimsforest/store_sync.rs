@@ -83,7 +83,8 @@ async fn sync_periodically(settings: Arc<AgentSettings>, mut observed: watch::Re
         let desired = DesiredSync::of(&settings, &observed.borrow());
         let started_at = Instant::now();
         status.record_start(started_at);
-        let (data_dir, job_status) = (settings.engine.data_dir.clone(), status.clone());
+        let data_dir = settings.engine.data_dir.clone();
+        let job_status = status.clone();
         let job = tokio::task::spawn_blocking(move || {
             let mode = if applied == Some(desired) { None } else { Some(desired.apply(&data_dir)) };
             let synced = synced.sync_changes(&data_dir)?;

@@ -137,7 +137,8 @@ pub(crate) fn describe_changes(before: &EngineFiles, after: &EngineFiles) -> Vec
         changes.push(PlannedChange { requires_prune: false, ..removal });
     }
 
-    let (old_nims, nims) = (before.nims(), after.nims());
+    let old_nims = before.nims();
+    let nims = after.nims();
     for name in old_nims.keys().chain(nims.keys()).collect::<BTreeSet<_>>() {
         let spec = nims.get(name).cloned().unwrap_or_default();
         if spec != old_nims.get(name).cloned().unwrap_or_default() {

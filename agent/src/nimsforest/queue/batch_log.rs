@@ -45,7 +45,8 @@ impl<'a> BatchLog<'a> {
 
     /// Adds the new lines to `trail`, and records the progress that they show for the batch that begins with `first`.
     pub(super) async fn read_into(&mut self, trail: &mut Trail<'_>, first: EventId) {
-        let (redactor, mut has_advanced) = (&self.process.log_filter.redactor, false);
+        let redactor = &self.process.log_filter.redactor;
+        let mut has_advanced = false;
         self.read(|line| has_advanced |= trail.read(line, redactor)).await;
         if has_advanced {
             self.record_progress(trail, first);

@@ -146,7 +146,8 @@ impl NimRelay {
             .publish_with_reply(copy.input.clone(), reply, envelope.to_string().into())
             .await?;
 
-        let (label, redactor) = (self.nim.label(), &process.log_filter.redactor);
+        let label = self.nim.label();
+        let redactor = &process.log_filter.redactor;
         let mut error = None;
         loop {
             let message = timeout(POLL_INTERVAL, answers.next()).await;

@@ -239,7 +239,8 @@ impl<T: Tree> TreeFeeder<T> {
     /// Gives the tree an event whenever it has room, until it has none open. It gets no further one after an event that must
     /// be tried again, or that has a history of its own. Returns the verdicts on those that stay.
     async fn feed_concurrently(&mut self) -> anyhow::Result<BTreeMap<EventId, Option<Verdict>>> {
-        let (tree, is_halted) = (&*Arc::clone(&self.tree), &AtomicBool::new(false));
+        let tree = &*Arc::clone(&self.tree);
+        let is_halted = &AtomicBool::new(false);
         let mut attempts = FuturesUnordered::new();
         let mut open = BTreeSet::new();
         let mut room = None;

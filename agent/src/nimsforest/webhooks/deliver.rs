@@ -112,7 +112,8 @@ async fn serve_offers(
             continue;
         };
 
-        let (nats, port) = (nats.clone(), Arc::clone(&port));
+        let nats = nats.clone();
+        let port = Arc::clone(&port);
         admitted.spawn(async move {
             if let Err(err) = serve_request(&nats, &port, reply).await {
                 tracing::debug!(%err, "failed to relay a webhook");

@@ -196,7 +196,8 @@ pub(super) async fn usage_of(nats: &NatsClient, source: &str) -> NatsResult<Sour
 pub(super) async fn drop_excess(nats: &NatsClient, source: &str, accepted_at: Timestamp) -> NatsResult<u64> {
     let mut used = usage_of(nats, source).await?.refused;
     let filter = format!("{SUBJECT_PREFIX}{}.refused.>", const_hex::encode(source));
-    let (mut next_seq, mut count) = (1, 0);
+    let mut next_seq = 1;
+    let mut count = 0;
     while used > REFUSED_BLOCKS
         && let Some(message) = store(nats).read(&filter, next_seq, 1).await?.pop()
         && message.time < accepted_at

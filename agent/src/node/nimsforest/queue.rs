@@ -232,7 +232,8 @@ impl EventQueueHandle {
             }
             state.ledger.revision += 1;
 
-            let (tree, progress) = (tree.to_owned(), BatchProgress::Incomplete);
+            let tree = tree.to_owned();
+            let progress = BatchProgress::Incomplete;
             state.open.insert(first, OpenBatch { tree, events, advanced_at: Instant::now(), progress });
             true
         })

@@ -74,7 +74,8 @@ impl Change<'_> {
                 )
             }
             StandbyServerChoice::Suitable => {
-                let (architecture, downloader) = (&files.binaries.architecture, self.executor.downloader());
+                let architecture = &files.binaries.architecture;
+                let downloader = self.executor.downloader();
                 let candidates = candidate_paths("nats-server", architecture, downloader.env);
                 let requirement =
                     StandbyServerRequirement::beside(self.observed.server_versions().pop_first());

@@ -178,7 +178,8 @@ pub(crate) fn render(text: &str, settings: &BTreeMap<String, NimSpec>) -> Result
     let parse = |text: &str| serde_saphyr::from_str::<Map<String, Value>>(text).ok();
     let (mut expected, config) = parse(text).zip(ForestYaml::parse(text)).ok_or(InvalidNims::Layout)?;
 
-    let (mut copies, mut relayed) = (Map::new(), Vec::new());
+    let mut copies = Map::new();
+    let mut relayed = Vec::new();
     for (name, configured) in config.nims.iter().flatten() {
         let spec = settings.get(name).cloned().unwrap_or_default();
         let nim = RelayedNim { name: name.clone(), subscribes: configured.subscribes.clone(), spec };

@@ -122,7 +122,8 @@ pub(super) fn nimsforest_without_its_agent_never_works_beside_another(journey: &
                 .sum::<usize>()
         };
         let count_waits = || count_lines("DecomposerBound");
-        let (releases, waits) = (count_releases(), count_waits());
+        let releases = count_releases();
+        let waits = count_waits();
 
         forest.run_on(&active, &format!("kill -{signal} {agent}"));
         wait_until("a successor waits for the consumer", || (count_waits() > waits).then_some(()));
@@ -154,7 +155,8 @@ pub(super) fn queue_slow_payments(
     node: &JourneyNode,
     numbers: Range<u64>,
 ) -> Vec<u64> {
-    let (network, numbers) = (forest.network(), Vec::from_iter(numbers));
+    let network = forest.network();
+    let numbers = Vec::from_iter(numbers);
     let post = |number: &u64| WebhookTransport::Http.post(node.ip, Webhook::slow_payment(*number)).unwrap();
     std::thread::scope(|scope| {
         for part in numbers.chunks(200) {
@@ -167,7 +169,8 @@ pub(super) fn queue_slow_payments(
 /// Waits until each of `payments` has a task, and asserts that none has two.
 pub(super) fn assert_each_runs_once(forest: &JourneyForest, payments: &[u64]) {
     wait_until_in_soil(forest, payments);
-    let (client, mut tasks) = (forest.connect(), HumusTaskCounter::default());
+    let client = forest.connect();
+    let mut tasks = HumusTaskCounter::default();
     wait_until("HUMUS is readable", || tasks.refresh(&client).then_some(()));
     assert_eq!(tasks.duplicates(payments), 0);
 }
@@ -180,7 +183,8 @@ fn deploy_shop(forest: &JourneyForest) {
 
 fn start_webhooks(forest: &JourneyForest) -> WebhookLoadSender {
     deploy_shop(forest);
-    let (network, transport) = (forest.network(), WebhookTransport::Http);
+    let network = forest.network();
+    let transport = WebhookTransport::Http;
     let sender =
         WebhookLoadSender::start(network, OPERATOR_HOST, transport, addresses(forest), WEBHOOKS_PER_SECOND);
     sender.wait_for_more();

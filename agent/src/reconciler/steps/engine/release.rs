@@ -309,7 +309,8 @@ mod tests {
 
     #[test]
     fn request_for_a_process_is_repeated_only_after_a_while() {
-        let (runs, now) = (NimsforestRunHistory::default(), Instant::now());
+        let runs = NimsforestRunHistory::default();
+        let now = Instant::now();
         let action =
             |at, pid| describe(inputs(EngineProcess::Ready, &runs, at).next_action(Some((pid, now))));
 

@@ -76,11 +76,14 @@ lint: require-linux prerequisites ## check formatting and run clippy
 	cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
 	cargo clippy --locked --workspace --test system --test slow --all-features -- -D warnings
 
-lint-scripts: ## run ShellCheck on the scripts that are newer than release 0.1
+# The scripts that release 0.1 already had are not linted.
+NEW_SCRIPTS = findings/nats-server-keeps-mappings-at-a-reload.sh findings/nats-server-keeps-a-deleted-consumer-after-a-kill.sh \
+	findings/nats-server-prefers-a-dead-peer-for-a-new-consumer.sh findings/nimsforest-can-be-held-by-its-output.sh
+lint-scripts: ## run ShellCheck and ruff on the scripts that are newer than release 0.1
 	@tools/install.sh shellcheck
-	.tools/shellcheck/shellcheck findings/nats-server-keeps-mappings-at-a-reload.sh \
-		findings/nats-server-keeps-a-deleted-consumer-after-a-kill.sh \
-		findings/nats-server-prefers-a-dead-peer-for-a-new-consumer.sh findings/nimsforest-can-be-held-by-its-output.sh
+	@tools/install.sh ruff
+	.tools/shellcheck/shellcheck $(NEW_SCRIPTS)
+	.tools/ruff-* check --no-cache tests/clients/unchanged
 
 fmt: ## format the code
 	cargo fmt --all

@@ -11,6 +11,7 @@
 #   tools/install.sh packages    cargo-cyclonedx (compiled, which takes minutes), for `make dist`
 #   tools/install.sh pictures    the Python libraries for `make pictures`
 #   tools/install.sh prometheus  prometheus and promtool, for `make alerts`
+#   tools/install.sh ruff        ruff, for `make lint-scripts`
 #   tools/install.sh s3          MinIO, its client and rclone from conda-forge, for `make test-system` (needs micromamba)
 #   tools/install.sh shellcheck  ShellCheck from conda-forge, for `make lint-scripts` (needs micromamba)
 #   tools/install.sh webdav [python] [dufs]
@@ -140,6 +141,7 @@ case ${1:-} in
         install_from_debian prometheus prometheus
         install_from_debian prometheus promtool
         ;;
+    ruff) install_from_wheel ruff.txt ruff ;;
     s3) install_from_conda_forge s3 minio-server=2025.01.20.14.49.07 minio-client=2025.08.13.08.35.41 rclone=1.73.3 ;;
     shellcheck) install_from_conda_forge shellcheck shellcheck=0.10.0 ;;
     webdav)

@@ -31,7 +31,7 @@ const MAX_STREAMS_BYTES: usize = 64 << 20;
 
 /// An agent's health port, and the key that the agent must have. A bare address converts to an endpoint without a key,
 /// which is for the local agent.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentEndpoint {
     pub address: SocketAddr,
     pub key: Option<NodePublicKey>,

@@ -29,6 +29,7 @@ mod membership;
 mod nimsforest;
 mod node;
 mod poll_schedule;
+mod private_port;
 mod reconciler;
 mod servers;
 mod share;

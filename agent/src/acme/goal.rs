@@ -41,7 +41,8 @@ pub(super) fn is_wanted(observed: &ObservedNodeState) -> bool {
 /// Returns the forest's account key, if [`is_wanted`].
 pub(super) fn account_key(observed: &ObservedNodeState) -> Option<&Secret> {
     let share = &observed.share;
-    let trusted = share.trusted.as_ref().filter(|trusted| trusted.has_tls_ports())?;
+    let trusted =
+        share.trusted.as_ref().filter(|trusted| trusted.has_tls_ports() || trusted.clients.acme.is_some())?;
     if share.removed_at.is_some() || share.admitted().is_none() {
         return None;
     }

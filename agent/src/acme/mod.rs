@@ -1,7 +1,7 @@
-//! Obtains and renews the certificate of the TLS ports that have `certificate: auto`.
+//! Obtains and renews the certificate of the listeners and TLS ports that have `certificate: auto`.
 //!
 //! ```text
-//!   goal ──► schedule: is an order due and allowed? ──► readiness: does the name lead here? ──► order ──► TLS ports
+//!   goal ──► schedule: is an order due and allowed? ──► readiness: does the name lead here? ──► order ──► ports
 //!                                                                                                 │
 //!   challenge: port 80 of whichever node the CA picks ◄───────────────────────────────────────────┘
 //! ```
@@ -53,12 +53,12 @@ pub struct AcmeService {
     pub ports: ApplicationPorts,
     /// Receives the report for `/health`.
     pub status: watch::Sender<BackgroundStatus>,
-    /// Makes the TLS ports take a new certificate at once.
+    /// Makes the ports take a new certificate at once.
     pub reconcile_requests: Arc<Notify>,
 }
 
 impl AcmeService {
-    /// Offers the stored certificate to the TLS ports, so that they present no other one after a restart. Blocks.
+    /// Offers the stored certificate to the ports, so that they present no other one after a restart. Blocks.
     pub fn restore_certificate(&self) {
         self.offer_certificate(&self.state_file().read().unwrap_or_default());
     }

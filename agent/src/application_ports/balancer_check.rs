@@ -36,7 +36,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, PartialEq, Eq)]
 enum Requirement {
     /// A running ingress server.
-    Ingress,
+    Ingress { needs_certificate: bool },
     /// Listeners on these local ports.
     Application { ports: Vec<u16>, needs_certificate: bool, needs_cluster: bool },
 }
@@ -68,7 +68,10 @@ impl BalancerCheckState {
 
         match requirement(&node_status, port) {
             None => false,
-            Some(Requirement::Ingress) => node_status.network.ingress_endpoint.is_some(),
+            Some(Requirement::Ingress { needs_certificate }) => {
+                node_status.network.ingress_endpoint.is_some()
+                    && (!needs_certificate || has_certificate(&node_status))
+            }
             Some(Requirement::Application { ports, needs_certificate, needs_cluster }) => {
                 if needs_certificate && !has_certificate(&node_status) || needs_cluster && !has_cluster {
                     return false;
@@ -109,14 +112,14 @@ fn requirement(node_status: &NodeStatus, port: u16) -> Option<Requirement> {
         return None;
     }
     if spec.client_ports().contains(&port) {
-        return Some(Requirement::Ingress);
+        return Some(Requirement::Ingress { needs_certificate: spec.clients.has_automatic_certificate() });
     }
 
     let entry = spec.firewall_ports().into_iter().find(|entry| entry.public_port() == port)?;
     let webhook_port = NimsforestHttpPorts::from_env(document.engine_variables()).webhooks;
     Some(Requirement::Application {
         ports: entry.tls_port.into_iter().chain([entry.port]).collect(),
-        needs_certificate: entry.certificate.is_some(),
+        needs_certificate: spec.has_automatic_certificate(&entry),
         needs_cluster: node_status.engine.properties.has_standby_server && entry.port == webhook_port,
     })
 }
@@ -185,7 +188,7 @@ mod tests {
 
         assert_eq!(requirement(&balanced, 443), application(&[443, 8081], true));
         assert_eq!(requirement(&balanced, 80), application(&[80], false));
-        assert_eq!(requirement(&balanced, 4224), Some(Requirement::Ingress));
+        assert_eq!(requirement(&balanced, 4224), Some(Requirement::Ingress { needs_certificate: false }));
         assert_eq!([22, 4222, 8081].map(|port| requirement(&balanced, port)), [None, None, None]);
         assert_eq!(requirement(&status_with_spec(PORTS, |_| ()), 443), None);
     }

@@ -153,7 +153,10 @@ async fn predict_steps(
 /// Returns whether a step is not checked, because it depends on what only the running agent knows about its servers.
 fn is_left_to_agent(name: ReconcileStepName, settings: &AgentSettings, report: &HealthReport) -> bool {
     match name {
-        ReconcileStepName::Leave | ReconcileStepName::Witness | ReconcileStepName::TlsPorts => true,
+        ReconcileStepName::Leave
+        | ReconcileStepName::Witness
+        | ReconcileStepName::TlsPorts
+        | ReconcileStepName::PrivatePort => true,
         ReconcileStepName::Ingress => report.ingress.is_some(),
         // The rules may contain the client port that the engine has picked.
         ReconcileStepName::Firewall if !EngineProperties::of(settings).has_fixed_client_port => {

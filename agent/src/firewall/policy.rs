@@ -170,7 +170,7 @@ impl FirewallPolicy {
     }
 
     /// Adds the ports of the ingress server to the firewall policy. External clients may connect from the networks in
-    /// `clients.from`, whichever protocol they use.
+    /// `clients.from`, whichever protocol they use. The private port has its own networks.
     pub fn with_ingress(
         mut self,
         ingress: AuxServerListenAddresses,
@@ -188,6 +188,10 @@ impl FirewallPolicy {
         );
         for port in [ingress.client.port()].into_iter().chain(clients.listeners.values().copied()) {
             self.add_rule(CLIENTS_RULE, [port], sources.clone());
+        }
+        if let Some(private) = &clients.private {
+            let sources = PortAllowedSources::PeersAndNetworks(private.networks().collect());
+            self.add_rule(CLIENTS_RULE, [private.port()], sources);
         }
         self
     }

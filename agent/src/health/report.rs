@@ -109,6 +109,7 @@ pub fn build_report(
         remote_client_port: if client_listen.ip().is_loopback() { None } else { Some(client_listen.port()) },
         local_users: node_status.network.local_users.clone(),
         ingress: node_status.network.ingress_endpoint.clone(),
+        private_port: node_status.network.private_port.clone(),
         users_with_denied_inbox: cluster.users_with_denied_inbox.clone(),
         overridden_limits: node_status.agent.overridden_limits.clone(),
         tls_ports_digest: node_status.network.tls_ports_digest.clone(),
@@ -185,6 +186,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     // The digest of a published binary identifies its version.
     report.binaries = RunningBinaries::default();
     report.local_users = None;
+    report.private_port = None;
     report.users_with_denied_inbox.clear();
     report.tunnel = None;
     report.verification = None;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
-use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
+use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport, PrivatePortReport};
 use forest_core::signed_document::SignedDocumentVersion;
 use tokio::sync::watch;
 
@@ -41,6 +41,8 @@ pub struct ObservedNetwork {
     pub acme_chain_and_key: watch::Sender<Option<Arc<Secret>>>,
     /// The signed document's digest of the TLS ports, while the agent serves all of them.
     pub tls_ports_digest: Option<String>,
+    /// The private port, while the agent serves it on all of its addresses.
+    pub private_port: Option<PrivatePortReport>,
 }
 
 impl ObservedNetwork {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
 use forest_basics::secret::Secret;
-use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport};
+use forest_core::health::{CertificateReport, IngressServerReport, LocalUsersReport, PrivatePortReport};
 use forest_core::nats::jetstream_config::JetStreamSection;
 use forest_core::signed_document::SignedDocumentVersion;
 use forest_core::spec::server_config::{ServerConfigProgress, ServerConfigState};
@@ -154,6 +154,7 @@ pub enum ObservedStateUpdate {
     ChainAndKey(Arc<Secret>),
     /// The digest of the TLS ports, if the agent serves all of them.
     TlsPorts(Option<String>),
+    PrivatePort(Option<PrivatePortReport>),
     /// The version of the signed document whose certificates and pins the servers have loaded.
     CertificatesApplied(Option<SignedDocumentVersion>),
     /// The version of the signed document whose members the firewall admits.
@@ -284,6 +285,7 @@ impl ObservedNodeState {
             ObservedStateUpdate::Certificate(certificate) => self.network.certificate = certificate,
             ObservedStateUpdate::ChainAndKey(pem) => self.network.chain_and_key = Some(pem),
             ObservedStateUpdate::TlsPorts(digest) => self.network.tls_ports_digest = digest,
+            ObservedStateUpdate::PrivatePort(report) => self.network.private_port = report,
             ObservedStateUpdate::CertificatesApplied(version) => self.network.certificates_document = version,
             ObservedStateUpdate::FirewallApplied(version) => self.network.firewall_document = version,
             ObservedStateUpdate::EngineConfig(progress) => {

@@ -318,7 +318,11 @@ fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> HealthCheckResult {
         Some(_) => lasting_step_fault(inputs, ReconcileStepName::TlsPorts),
         None => step_fault(inputs, ReconcileStepName::TlsPorts),
     };
-    match ingress_fault.or(tls_port_fault) {
+    let private_port_fault = match inputs.observed.network.private_port {
+        Some(_) => lasting_step_fault(inputs, ReconcileStepName::PrivatePort),
+        None => step_fault(inputs, ReconcileStepName::PrivatePort),
+    };
+    match ingress_fault.or(tls_port_fault).or(private_port_fault) {
         Some(fault) if is_pending_fault(inputs, &fault) => warn(&fault).in_progress(),
         Some(fault) => warn(&fault),
         None if probe.is_server_slow => {

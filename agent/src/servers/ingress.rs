@@ -3,18 +3,31 @@
 //! It is an ordinary member of the cluster. The engine still accepts only local clients. Anyone can
 //! reach this server, so it runs as a user that cannot read the store, and what clients can make it allocate is limited.
 
+mod anonymous_login;
 pub mod drain;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use anyhow::Context as _;
 use forest_basics::address::NodeAddress;
+use forest_basics::binary::Sha256;
+use forest_basics::http::pinned_tls_config;
 use forest_basics::id::NodeId;
+use forest_basics::secret::Secret;
 use forest_core::keys::NodeKey;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::MIN_UNPRIVILEGED_PORT;
 use forest_core::spec::server_config::ConfiguredServer;
+use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
+pub use self::anonymous_login::AnonymousLogin;
 use crate::config::AgentSettings;
 use crate::servers::engine::launch_spec::ServerLaunchSpec;
 use crate::servers::engine::nats_config::{
@@ -30,15 +43,29 @@ pub const INGRESS_NAME_PREFIX: &str = "i-";
 /// The ingress server's monitoring port. It is fixed, like the ports of NimsForest.
 const MONITOR_PORT: u16 = 8224;
 
-/// Name of the file with the operator's own certificate and key. Routes never use it.
+/// Name of the file with the operator's own or the automatic certificate, and its key. Routes never use it.
 const SUPPLIED_CERT_FILE_NAME: &str = "ingress.supplied.pem";
 
 /// Returns the file with the certificate that the ingress server presents to `clients`, and its key.
 pub fn client_certificate_path(settings: &AgentSettings, clients: &ExternalClientSettings) -> PathBuf {
-    match clients.certificate {
-        Some(_) => settings.runtime_dir.join(SUPPLIED_CERT_FILE_NAME),
-        None => ServerTlsFiles::of_ingress(settings).cert_and_key,
+    if clients.uses_forest_ca() {
+        return ServerTlsFiles::of_ingress(settings).cert_and_key;
     }
+    settings.runtime_dir.join(SUPPLIED_CERT_FILE_NAME)
+}
+
+/// Returns the TLS settings of a client that accepts only the first certificate in the file `certificate`.
+async fn trust_only(certificate: &Path) -> anyhow::Result<ClientConfig> {
+    let pem = tokio::fs::read(certificate).await;
+    let pem = pem.with_context(|| format!("failed to read {}", certificate.display()))?;
+    Ok(pinned_tls_config(&CertificateDer::from_pem_slice(&pem)?)?)
+}
+
+/// Completes the TLS handshake with an ingress server that has greeted `connection`, and presents the file `certificate`.
+pub async fn start_tls(connection: TcpStream, certificate: &Path) -> anyhow::Result<TlsStream<TcpStream>> {
+    let name = connection.peer_addr()?.ip().into();
+    let connector = TlsConnector::from(Arc::new(trust_only(certificate).await?));
+    Ok(connector.connect(name, connection).await?)
 }
 
 /// Inputs for the command line and configuration of the ingress nats-server, which accepts external clients.
@@ -54,6 +81,8 @@ pub struct IngressServerLaunchInputs<'a> {
     pub auxiliary_routes: &'a [SocketAddr],
     pub pooling: RoutePooling,
     pub clients: &'a ExternalClientSettings,
+    /// The certificate for clients and its key, unless they [use the forest's CA](ExternalClientSettings::uses_forest_ca).
+    pub chain_and_key: Option<&'a Secret>,
 }
 
 impl IngressServerLaunchInputs<'_> {
@@ -61,8 +90,8 @@ impl IngressServerLaunchInputs<'_> {
         let Self { settings, clients, auxiliary_routes, pooling, .. } = *self;
         let tls = ServerTlsFiles::of_ingress(settings);
         let certificate = &client_certificate_path(settings, clients);
-        let supplied =
-            clients.certificate.as_ref().map(|supplied| (certificate.clone(), supplied.chain_and_key()));
+        let supplied = self.chain_and_key.map(|pem| (certificate.clone(), pem.clone()));
+        let certificate_digest = self.chain_and_key.map(|pem| Sha256::digest(pem.expose()).hex_prefix(8));
 
         let listen = settings.ingress_listen();
         let engine = EngineProperties::of(settings);
@@ -73,6 +102,7 @@ impl IngressServerLaunchInputs<'_> {
             role: NatsServerRole::Ingress {
                 clients,
                 certificate,
+                certificate_digest: certificate_digest.as_deref(),
                 limits: settings.ingress.limits,
                 denied: engine.internal_subjects,
                 monitor: ingress_monitor_address(settings),

@@ -44,7 +44,9 @@ pub(crate) fn tls_port_hosts(spec: &ForestSpec, entry: &PortSpec, probes: &[Node
     let mut addresses = Vec::new();
     for probe in probes {
         match probe.report().and_then(|report| report.acme.as_ref()) {
-            Some(acme) if entry.certificate.is_some() => addresses.extend(identifier_addresses(acme)),
+            Some(acme) if spec.has_automatic_certificate(entry) => {
+                addresses.extend(identifier_addresses(acme));
+            }
             _ => addresses.push(probe.target.ip),
         }
     }

@@ -7,7 +7,7 @@ use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::diagnosis::describe_cause;
 use forest_core::health::HealthReport;
-use forest_core::signed_document::ExternalNatsUser;
+use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use futures::future::join_all;
 
 use crate::clients::client_endpoints::ClientEndpoints;
@@ -29,6 +29,7 @@ pub(crate) struct WrittenContexts {
     /// The servers to which they connect.
     pub(crate) endpoints: ClientEndpoints,
     pub(crate) names: Vec<String>,
+    pub(crate) private_port_urls: Vec<String>,
 }
 
 impl LocatedForest<'_> {
@@ -81,7 +82,21 @@ impl LocatedForest<'_> {
                 ca_file.as_deref(),
             )?);
         }
-        Ok(WrittenContexts { endpoints, names: contexts })
+        Ok(WrittenContexts {
+            endpoints,
+            names: contexts,
+            private_port_urls: self.private_port_urls(&clients).await,
+        })
+    }
+
+    /// Returns the URLs at which the nodes that respond serve the private port of `clients`.
+    pub(crate) async fn private_port_urls(&self, clients: &ExternalClientSettings) -> Vec<String> {
+        if clients.private.is_none() {
+            return Vec::new();
+        }
+        let ports =
+            self.health_reports().await.into_iter().flatten().filter_map(|report| report.private_port);
+        ports.flat_map(|port| port.addresses).map(|address| format!("nats://{address}")).collect()
     }
 
     async fn wait_for_endpoints(&self, hostnames: &[String]) -> Result<ClientEndpoints, CliError> {

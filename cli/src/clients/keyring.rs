@@ -66,10 +66,10 @@ impl ClientCredentialStore {
 
     /// Returns the path of the CA certificate that clients need, or `None` if operating systems trust the servers.
     pub(crate) fn trusted_ca_path(&self, clients: &ExternalClientSettings) -> Option<PathBuf> {
-        match &clients.certificate {
-            Some(supplied) => supplied.ca.as_ref().map(|_| self.supplied_ca_path()),
-            None => Some(self.ca_path()),
+        if clients.uses_forest_ca() {
+            return Some(self.ca_path());
         }
+        clients.other_private_ca().map(|_| self.supplied_ca_path())
     }
 
     fn supplied_ca_path(&self) -> PathBuf {
@@ -186,11 +186,13 @@ impl ClientCredentialStore {
         Ok(())
     }
 
-    /// Writes the forest's CA, and that of the operator's own certificate if there is one.
+    /// Writes the forest's CA, and any other private one that clients need.
     pub(crate) fn write_cas(&self, document: &ForestDocument) -> Result<(), CliError> {
         self.write_ca(&document.client_ca_bundle())?;
-        let ca_pem = document.supplied_certificate.as_ref().and_then(|supplied| supplied.ca.as_deref());
-        ca_pem.map_or(Ok(()), |ca_pem| atomic_file::replace(&self.supplied_ca_path(), ca_pem))
+        document
+            .clients()
+            .other_private_ca()
+            .map_or(Ok(()), |ca_pem| atomic_file::replace(&self.supplied_ca_path(), ca_pem))
     }
 
     /// Writes the CA certificates with which clients verify the forest's servers.

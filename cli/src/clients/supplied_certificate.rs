@@ -36,13 +36,13 @@ pub(crate) fn load_supplied_certificate(
     desired: &ClientsSpec,
     current: Option<&ForestDocument>,
 ) -> Result<Option<SuppliedCertificate>, CliError> {
-    let Some(files) = &desired.certificate else { return Ok(None) };
+    let Some(files) = desired.certificate_files() else { return Ok(None) };
 
     let is_described_alike = |document: &&ForestDocument| {
         let clients = &document.spec.clients;
         let has_same_name =
             |other: &CertificateFilesSpec| other.cert_file.file_name() == files.cert_file.file_name();
-        clients.hostnames == desired.hostnames && clients.certificate.as_ref().is_some_and(has_same_name)
+        clients.hostnames == desired.hostnames && clients.certificate_files().is_some_and(has_same_name)
     };
     let stored =
         current.filter(is_described_alike).and_then(|document| document.supplied_certificate.as_ref());
@@ -94,14 +94,18 @@ pub(crate) fn is_publicly_trusted(certificate: &SuppliedCertificate, hosts: &[St
 
 /// Returns the CA certificates that the external clients of `document` need, or `None` if operating systems trust the servers.
 pub(crate) fn client_ca(document: &ForestDocument) -> Option<String> {
-    document
-        .supplied_certificate
-        .as_ref()
-        .map_or_else(|| Some(document.client_ca_bundle()), |supplied| supplied.ca.clone())
+    let clients = document.clients();
+    if clients.uses_forest_ca() {
+        return Some(document.client_ca_bundle());
+    }
+    clients.other_private_ca().map(str::to_owned)
 }
 
 /// Returns the TLS configuration of a client that trusts the ingress servers of `document`.
 pub(crate) fn client_tls_config(document: &ForestDocument) -> ClientConfig {
+    if document.spec.clients.has_automatic_certificate() {
+        return acme_tls_config(&document.spec.acme);
+    }
     let supplied = document.supplied_certificate.as_ref();
     let ca = client_ca(document);
     // rustls has no other way to accept a self-signed certificate that is marked as a CA.
@@ -267,6 +271,7 @@ fn webpki_cause(error: &rustls::Error) -> Option<&webpki::Error> {
 
 #[cfg(test)]
 mod tests {
+    use forest_core::spec::ClientCertificateSpec;
     use std::fs;
 
     use forest_core::keys::ca::DEFAULT_CERTIFICATE_TTL;
@@ -298,7 +303,11 @@ mod tests {
             key_file: dir.join("both.pem"),
             ca_file: Some(dir.join("ca.pem")),
         };
-        ClientsSpec { hostnames, certificate: Some(files), ..ClientsSpec::default() }
+        ClientsSpec {
+            hostnames,
+            certificate: Some(ClientCertificateSpec::Files(files)),
+            ..ClientsSpec::default()
+        }
     }
 
     #[test]
@@ -321,9 +330,11 @@ mod tests {
         let mut spec = write_files(dir.path(), Timestamp::now());
         spec.hostnames.push("192.0.2.1".to_owned());
         assert_refused(&spec, "connect to 192.0.2.1 would reject it");
-        spec.certificate.as_mut().unwrap().ca_file = None;
+        let mut files = CertificateFilesSpec { ca_file: None, ..spec.certificate_files().unwrap().clone() };
+        spec.certificate = Some(ClientCertificateSpec::Files(files.clone()));
         assert_refused(&spec, "no trusted CA");
-        spec.certificate.as_mut().unwrap().key_file = dir.path().join("ca.pem");
+        files.key_file = dir.path().join("ca.pem");
+        spec.certificate = Some(ClientCertificateSpec::Files(files));
         assert_refused(&spec, "does not contain its private key");
     }
 
@@ -368,7 +379,11 @@ mod tests {
             ca_file: Some(write("ca", ca.as_bytes())),
         };
         let hostnames = vec!["nats.example.org".to_owned()];
-        let spec = ClientsSpec { hostnames, certificate: Some(files), ..ClientsSpec::default() };
+        let spec = ClientsSpec {
+            hostnames,
+            certificate: Some(ClientCertificateSpec::Files(files)),
+            ..ClientsSpec::default()
+        };
         load_supplied_certificate(&spec, None).map(Option::unwrap)
     }
 

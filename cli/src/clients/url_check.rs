@@ -136,8 +136,13 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
     let nodes = probes.iter().map(|probe| (probe.target.ip, probe.report()));
     let endpoints = client_endpoints(&clients.hostnames, nodes);
 
+    let uncertified = if clients.acme.is_some() { uncertified_nodes(probes) } else { Vec::new() };
+
     // The ingress servers stop shortly after the last user has been removed.
-    if clients.users.is_empty() || reports_expired_supplied_certificate(probes) {
+    if clients.users.is_empty()
+        || uncertified.len() == probes.len()
+        || reports_expired_supplied_certificate(probes)
+    {
         return Vec::new();
     }
 
@@ -155,7 +160,7 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
                 _ => ClientHandshake::Ingress(protocol, tls.clone()),
             },
             allowed_sources: allowed_sources.clone(),
-            skipped_addresses: Vec::new(),
+            skipped_addresses: known_addresses(&uncertified),
         }));
     }
     urls
@@ -163,20 +168,16 @@ fn ingress_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<Cl
 
 /// Returns the URL of each `tls_port` at each of the clients' host names, or at each node if there are none.
 fn tls_port_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<ClientUrl> {
-    let has_certificate = |probe: &&NodeProbeResult| {
-        let acme = probe.report().and_then(|report| report.acme.as_ref());
-        acme.is_some_and(|acme| acme.has_usable_certificate(Timestamp::now()))
-    };
-    let (certified, uncertified): (Vec<_>, Vec<_>) = probes.iter().partition(has_certificate);
+    let uncertified = uncertified_nodes(probes);
 
     let mut urls = Vec::new();
     for (name, entry) in &document.spec.ports {
         let Some(port) = entry.tls_port else { continue };
-        let (config, skipped_addresses) = match entry.certificate {
-            Some(_) if certified.is_empty() => continue,
-            Some(_) => (acme_tls_config(&document.spec.acme), known_addresses(&uncertified)),
-            None if reports_expired_supplied_certificate(probes) => continue,
-            None => (client_tls_config(document), Vec::new()),
+        let (config, skipped_addresses) = match document.spec.has_automatic_certificate(entry) {
+            true if uncertified.len() == probes.len() => continue,
+            true => (acme_tls_config(&document.spec.acme), known_addresses(&uncertified)),
+            false if reports_expired_supplied_certificate(probes) => continue,
+            false => (client_tls_config(document), Vec::new()),
         };
 
         let tls = TlsConnector::from(Arc::new(config));
@@ -192,6 +193,15 @@ fn tls_port_urls(document: &ForestDocument, probes: &[NodeProbeResult]) -> Vec<C
         }
     }
     urls
+}
+
+/// Returns the probes of the nodes that have no usable automatic certificate.
+fn uncertified_nodes(probes: &[NodeProbeResult]) -> Vec<&NodeProbeResult> {
+    let has_certificate = |probe: &NodeProbeResult| {
+        let acme = probe.report().and_then(|report| report.acme.as_ref());
+        acme.is_some_and(|acme| acme.has_usable_certificate(Timestamp::now()))
+    };
+    probes.iter().filter(|probe| !has_certificate(probe)).collect()
 }
 
 /// Returns the addresses at which the nodes were probed, and those for which they order certificates.

@@ -243,7 +243,7 @@ impl ApplyOperation<'_> {
             self.add_client_advice(&change.observed.document.spec, &mut report);
         }
         if report.has_succeeded() {
-            change.report_https_urls(&mut report).await;
+            change.report_urls(&mut report).await;
         }
         Ok(report.into_result())
     }
@@ -425,7 +425,7 @@ impl ApplyOperation<'_> {
         change.set_settings(spec.clone())?;
         change.set_engine_files(&spec.engine)?;
         change.target.edits_webhooks = true;
-        if let Some(files) = spec.clients.certificate.as_ref().filter(|files| !has_local_files(files)) {
+        if let Some(files) = spec.clients.certificate_files().filter(|files| !has_local_files(files)) {
             let note =
                 format!("{} does not exist, so the forest keeps its certificate", files.cert_file.display());
             change.target.summary.notes.push(note);

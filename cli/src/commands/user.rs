@@ -328,13 +328,13 @@ impl UserAddArgs {
         let Executor { forest, document, .. } = &change.executor;
         let clients = document.clients();
         let user = require_user(&clients, name)?;
-        let WrittenContexts { endpoints, names: contexts } = match forest.write_client_contexts(keyring).await
-        {
+        let written = match forest.write_client_contexts(keyring).await {
             Err(_) if is_lagging => return Ok(report.into_result()),
             result => result?,
         };
+        let connection = ConnectionDetails::new(forest, &clients, &user, &written, keyring)?;
+        let WrittenContexts { endpoints, names: contexts, .. } = written;
         let context = contexts.into_iter().find(|context| *context == keyring.context_name(name));
-        let connection = ConnectionDetails::new(forest, &clients, &user, &endpoints, keyring)?;
 
         let login = self.test_login(&user, keyring, env)?;
         let test = match &login {
@@ -525,8 +525,8 @@ async fn show_user(
 
     let keyring = &ClientCredentialStore::for_forest(id, cx.env)?;
     let written = forest.write_client_contexts(keyring).await;
-    let connection = written
-        .and_then(|written| ConnectionDetails::new(&forest, &clients, &user, &written.endpoints, keyring));
+    let connection =
+        written.and_then(|written| ConnectionDetails::new(&forest, &clients, &user, &written, keyring));
     let mut details = UserDetails::new(id.as_str(), &user, connection.as_ref().ok());
     if let Err(error) = &connection {
         details.warnings.push(format!("the URLs are not known: {error}"));

@@ -13,7 +13,7 @@ use crate::observe::members::{Absence, MemberGap, MemberWait, describe_gaps, una
 use crate::observe::node_progress::NodeProgressWatch;
 use crate::observe::state::node_names;
 use crate::plan::SettingsChange;
-use crate::plan::settings::{enforces_local_users, has_loaded_clients};
+use crate::plan::settings::{enforces_local_users, has_loaded_clients, serves_private_port};
 use crate::ui::progress::ProgressReporter;
 
 /// Maximum wait for the nodes to apply a change of users. It normally takes a second or two.
@@ -47,6 +47,7 @@ pub(super) async fn apply_settings(
         let report = forest.report_following(node, document).await?;
         let is_applied = has_loaded_clients(&report, document)
             && (!changes_ports || report.tls_ports_digest == document.tls_ports_digest())
+            && (!changes_ports || serves_private_port(&report, document))
             && (!changes_local_users || enforces_local_users(&report, &document.spec))
             && (!changes_accounts || report.server_config.is_some_and(has_reloaded));
         if is_applied { Ok(()) } else { Err(unapplied_gap(&report).unless_slow(&watch, &report)) }

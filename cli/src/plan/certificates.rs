@@ -1,4 +1,4 @@
-//! Checks and describes a plan for a forest whose TLS ports have `certificate: auto`.
+//! Checks and describes a plan for a forest whose listeners or TLS ports have `certificate: auto`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,7 +40,7 @@ impl Planner<'_> {
                 "`certificate: auto` supports at most {MAX_ACME_NODES} nodes, because Let's Encrypt limits the \
                  certificates of a domain; nothing was changed"
             );
-            let next = "use fewer nodes, or supply clients.certificate instead";
+            let next = "use fewer nodes, or name your own files in clients.certificate";
             return Err(CliError::new(Reason::NotSupported, message).with_next(next));
         }
 
@@ -112,8 +112,12 @@ impl Plan {
 }
 
 fn automatic_ports(spec: &ForestSpec) -> BTreeSet<u16> {
-    let entries = spec.ports.values().filter(|entry| entry.certificate.is_some());
-    entries.filter_map(|entry| entry.tls_port).collect()
+    let entries = spec.ports.values().filter(|entry| spec.has_automatic_certificate(entry));
+    let mut ports: BTreeSet<_> = entries.filter_map(|entry| entry.tls_port).collect();
+    if spec.clients.has_automatic_certificate() {
+        ports.extend(spec.client_ports());
+    }
+    ports
 }
 
 /// Returns whether `directory` is that of Let's Encrypt's production or staging service.

@@ -22,36 +22,53 @@ impl ClientAccessChange {
     /// Returns whether the change could lock any client out.
     pub(crate) fn may_lock_out(&self) -> bool {
         let Self { before, after, .. } = self;
-        let changes_ports = before.from != after.from || before.listeners != after.listeners;
+        let changes_ports = before.from != after.from
+            || before.listeners != after.listeners
+            || before.anonymous_login().is_some() && after.anonymous_login().is_none()
+            || self.turns_automatic_certificates_on();
         before.users.iter().any(|user| changes_ports || !after.users.contains(user))
+    }
+
+    fn turns_automatic_certificates_on(&self) -> bool {
+        self.before.acme.is_none() && self.after.acme.is_some()
+    }
+
+    /// Returns whether `client` may reject the certificate when it next connects. The agents connect those of the private port
+    /// over loopback.
+    fn may_distrust_certificate(&self, client: &ConnectedClient) -> bool {
+        let has_no_tls = client.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+            || client.protocol == "websocket" && self.after.websocket_no_tls;
+        self.turns_automatic_certificates_on() && !has_no_tls
     }
 
     /// Returns one warning for each reason why some of the `connected` clients are locked out.
     pub(crate) fn warnings(&self, connected: &[ConnectedClient]) -> Vec<String> {
-        let mut by_cause: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+        let mut by_effect: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for client in connected {
-            if let Some(user) = find_user(&self.before, client)
-                && let Some(cause) = self.find_obstacle(user, client)
-            {
-                // Clients choose their names, so these may be of any length.
-                let name =
-                    if client.name.is_empty() { String::new() } else { format!(" ({:.40})", client.name) };
-                let description = format!("{} at {}{name}", user.name, client.ip);
-                by_cause.entry(cause).or_default().insert(sanitize::line(&description));
-            }
+            let Some(user) = find_user(&self.before, client) else { continue };
+            let effect = match self.find_obstacle(user, client) {
+                Some(cause) => format!("this change locks out connected clients, because {cause}"),
+                None if self.may_distrust_certificate(client) => {
+                    "these connected clients cannot reconnect if they trust only the current CA, as with ca.pem".to_owned()
+                }
+                None => continue,
+            };
+            // Clients choose their names, so these may be of any length.
+            let name = if client.name.is_empty() { String::new() } else { format!(" ({:.40})", client.name) };
+            let description = format!("{} at {}{name}", user.name, client.ip);
+            by_effect.entry(effect).or_default().insert(sanitize::line(&description));
         }
-        let describe = |(cause, clients): (_, BTreeSet<String>)| {
-            format!(
-                "this change locks out connected clients, because {cause}: {}",
-                Vec::from_iter(clients).join(", ")
-            )
-        };
-        by_cause.into_iter().map(describe).collect()
+        let describe =
+            |(effect, clients)| format!("{effect}: {}", Vec::from_iter::<BTreeSet<_>>(clients).join(", "));
+        by_effect.into_iter().map(describe).collect()
     }
 
     /// Returns why `client`, which has logged in as `user`, could not do so again.
     fn find_obstacle(&self, user: &ExternalNatsUser, client: &ConnectedClient) -> Option<&'static str> {
         let Self { before, after, .. } = self;
+        if client.user == before.anonymous_login() {
+            return after.anonymous_login().is_none().then_some("the private port needs a login");
+        }
         let Some(changed) = find_user(after, client) else { return Some("their user or key is removed") };
 
         let keeps = |protocol| {
@@ -94,15 +111,13 @@ fn find_user<'a>(
     settings: &'a ExternalClientSettings,
     client: &ConnectedClient,
 ) -> Option<&'a ExternalNatsUser> {
-    let login = client.user.as_deref()?;
-    let has_key = |user: &&ExternalNatsUser| user.keys().any(|key| key.as_str() == login);
-    settings.user(login).or_else(|| settings.users.iter().find(has_key))
+    settings.find_by_login(client.user.as_deref()?)
 }
 
 #[cfg(test)]
 mod tests {
     use forest_core::signed_document::UserCredentials;
-    use forest_core::spec::UserSpec;
+    use forest_core::spec::{AcmeSpec, UserSpec};
     use serde_json::json;
 
     use super::*;
@@ -143,6 +158,12 @@ mod tests {
                 "{cause}: {warning}"
             );
         }
+    }
+
+    #[test]
+    fn client_is_named_when_automatic_certificates_are_turned_on() {
+        let warning = warnings_after(|after| after.acme = Some(AcmeSpec::default()));
+        assert!(warning.ends_with("as with ca.pem: shop at 192.0.2.7 (till)"), "{warning}");
     }
 
     #[test]

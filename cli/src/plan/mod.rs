@@ -29,11 +29,13 @@ pub(crate) mod logins;
 pub(crate) mod majority;
 pub(crate) mod members;
 mod missing_model;
+mod old_agents;
 mod old_leaf_nodes;
 mod open_webhooks;
 mod operation;
 mod overview;
 mod ports;
+mod private_port;
 mod repair;
 pub(crate) mod rescue;
 pub(crate) mod roll;
@@ -111,6 +113,8 @@ pub(crate) fn plan(target: &Target, observed: &ObservedForest) -> Result<Plan, C
     planner.clean_up();
     planner.rescue()?;
 
+    planner.check_agents_know_the_spec()?;
+    planner.check_private_port()?;
     planner.check_tls_ports()?;
     planner.check_automatic_certificates()?;
     planner.check_load_balancer()?;

@@ -51,7 +51,7 @@ impl Target {
         {
             require_managed_firewalls(&spec, observed)?;
         }
-        spec.clients.certificate = spec.clients.certificate.map(|files| files.without_directories());
+        spec.clients.remove_certificate_directories();
         spec.engine = EngineSpec { version: stored.engine.version, ..spec.engine.without_local_inputs() };
         self.document.supplied_certificate = certificate;
         self.document.requires_tunnel &= !spec.engine.declines_tunnel();
@@ -102,6 +102,7 @@ impl Planner<'_> {
             self.target.is_planting() && after.backup.as_ref().is_none_or(|backup| backup.every.is_none());
         self.describe_users();
         self.describe_ports();
+        self.describe_private_port();
         self.describe_acme_terms();
 
         let changes_accounts =
@@ -284,8 +285,8 @@ impl Planner<'_> {
             self.describe(ChangeAction::Reload, "external listeners", "to load the users and certificates");
         }
 
-        let changes_ca =
-            before.certificate.map(|supplied| supplied.ca) != after.certificate.map(|supplied| supplied.ca);
+        let changes_ca = before.uses_forest_ca() != after.uses_forest_ca()
+            || before.other_private_ca() != after.other_private_ca();
         if changes_ca && current.spec.has_external_clients() {
             self.warn("external clients can reconnect only if they trust the CA of the new certificate");
         }
@@ -332,6 +333,12 @@ pub(crate) fn has_loaded_clients(report: &HealthReport, document: &ForestDocumen
     let clients = document.served_clients();
     let expected_digest = if clients.users.is_empty() { None } else { Some(clients.digest()) };
     report.ingress.as_ref().map(|ingress| &ingress.users_digest) == expected_digest.as_ref()
+}
+
+/// Returns whether the node that sent `report` serves the private port of `document`, or has closed it if that has none.
+pub(crate) fn serves_private_port(report: &HealthReport, document: &ForestDocument) -> bool {
+    let served = report.private_port.as_ref().map(|port| port.settings_digest.clone());
+    served == document.served_clients().private_port_digest()
 }
 
 /// Returns whether the firewall of the node that sent `report` enforces the `clients.local_users` of `spec`.
@@ -402,6 +409,9 @@ fn format_setting(key: &str, value: Option<&Value>) -> String {
         "backup.every" => "(no scheduled backups)",
         "notify.url" | "notify.heartbeat_url" => "(none)",
         "backup.to" => "(the share)",
+        "clients.certificate" => "(from the forest's CA)",
+        "clients.private.from" => "(no private port)",
+        "clients.private.no_auth_user" => "(none)",
         "clients.local_users" => "(every user)",
         "acme.directory" => "(Let's Encrypt)",
         "acme.roots" => "(only the system's)",

@@ -370,6 +370,9 @@ reasons_with_those_of_commands! {
     IngressUnavailable = "ingress_unavailable", "if this persists, check `morpheus logs FOREST`";
     /// The agent on this node is not accepting connections on a `tls_port` of the spec.
     TlsPortUnavailable = "tls_port_unavailable", "if this persists, check `morpheus logs FOREST`";
+    /// The agent on this node is not accepting clients on the port of `clients.private`.
+    PrivatePortUnavailable = "private_port_unavailable",
+        "stop the program that uses the port, or change `clients.private.port`";
     /// This node's server certificate expires soon and has not been renewed.
     CertificateExpiring = "certificate_expiring",
         "check this machine's clock and the agent's log, then run `forest-agent restart`";
@@ -387,7 +390,7 @@ reasons_with_those_of_commands! {
     AcmeCertificateExpired = "acme_certificate_expired", "run `morpheus doctor FOREST` for the cause";
     /// No certificate can be ordered, because the node has no public address.
     AcmeNoPublicAddress = "acme_no_public_address",
-        "give the machine a public address, or use clients.certificate instead of `certificate: auto`";
+        "give the machine a public address, or name your own files in clients.certificate";
     /// No certificate can be ordered, because the agent cannot listen on port 80.
     AcmePortUnavailable = "acme_port_unavailable", "stop the program that uses port 80 on that node; the agent then continues";
     /// No certificate is ordered, because a host name does not resolve to a node of the forest.
@@ -655,7 +658,9 @@ reasons_with_those_of_commands! {
     ConsumerAhead = "consumer_ahead",
         "run `morpheus node repair FOREST`, and then repeat the work that the consumer has skipped";
     /// A client of a limited user waits for replies in an inbox to which that user may not subscribe.
-    InboxDenied = "inbox_denied", "set the client's inbox prefix to `_INBOX_NAME`, where NAME is its user";
+    InboxDenied = "inbox_denied",
+        "set the client's inbox prefix to `_INBOX_NAME`, where NAME is its user, or let that user subscribe to `_INBOX.>`, \
+         which shows it the replies to other clients of its account";
     /// A server is at `max_connections`. Or for a minute, an account has been at `max_streams`, or a stream at
     /// `max_consumers`, or at `max_msgs` with `discard: new`.
     LimitReached = "limit_reached", "remove what is no longer needed, or raise the limit that `morpheus doctor FOREST` names";

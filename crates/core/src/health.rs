@@ -164,6 +164,9 @@ pub struct HealthReport {
     pub local_users: Option<LocalUsersReport>,
     /// The ingress server for external clients, or `null` if there is none.
     pub ingress: Option<IngressServerReport>,
+    /// The port of `clients.private`. It is absent while that is not served, and for untrusted callers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_port: Option<PrivatePortReport>,
     /// The limited users whose clients on this node use an inbox that is denied to them. Untrusted callers get none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub users_with_denied_inbox: Vec<String>,
@@ -173,7 +176,7 @@ pub struct HealthReport {
     /// Hash of the TLS ports, host names and supplied certificate that the agent serves. It is `null` if the spec has no
     /// `tls_port`, and while one of them is not served.
     pub tls_ports_digest: Option<String>,
-    /// The node's automatic certificate. It is `null` unless a port has `certificate: auto`, and for untrusted callers.
+    /// The node's automatic certificate. It is `null` unless the spec has `certificate: auto`, and for untrusted callers.
     pub acme: Option<AcmeReport>,
     /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect
     /// `status`.
@@ -273,6 +276,15 @@ pub struct IngressServerReport {
     pub port: u16,
     /// Hash of the users, host names, protocols and supplied certificate that the ingress server has loaded.
     pub users_digest: String,
+}
+
+/// State of the port on which the clients in a private network connect without TLS.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PrivatePortReport {
+    /// Hash of the settings in `clients.private` that are in effect.
+    pub settings_digest: String,
+    /// The addresses at which other machines reach the port.
+    pub addresses: Vec<std::net::SocketAddr>,
 }
 
 /// An informational note in the health report about a permanent property of the node.

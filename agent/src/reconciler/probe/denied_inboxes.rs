@@ -52,8 +52,8 @@ impl DeniedInboxTracker {
             let is_first_line = self.logged.get_or_insert_default().insert(denial.cid);
             if is_first_line
                 && !earlier.contains(&denial.cid)
-                && let Some(user) =
-                    document.clients().users.iter().find(|user| has_wrong_prefix(user, denial))
+                && let Some(user) = document.clients().find_by_login(denial.login)
+                && has_wrong_prefix(user, denial)
             {
                 let refusals = self.refusals.entry(user.name.to_string()).or_default();
                 refusals.push_back(Refusal { cid: denial.cid, reported_until });
@@ -82,11 +82,9 @@ impl DeniedInboxTracker {
     }
 }
 
-/// Returns whether `denial` is about `user`, and would not have happened with that user's own prefix.
+/// Returns whether the `denial` of `user` would not have happened with that user's own prefix.
 fn has_wrong_prefix(user: &ExternalNatsUser, denial: DeniedInbox<'_>) -> bool {
-    let is_own_login =
-        user.name.as_str() == denial.login || user.keys().any(|key| key.as_str() == denial.login);
-    is_own_login && user.spec.is_limited() && user.inbox().as_str() != denial.prefix
+    user.spec.is_limited() && user.inbox().as_str() != denial.prefix
 }
 
 #[cfg(test)]

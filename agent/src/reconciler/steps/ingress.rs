@@ -10,22 +10,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_basics::fault::Fault;
-use forest_basics::http::pinned_tls_config;
 use forest_basics::reason::Reason;
+use forest_basics::secret::Secret;
 use forest_core::cluster_record::NodeLeaveStage;
 use forest_core::health::IngressServerReport;
+use forest_core::keys::ca::SuppliedCertificate;
 use forest_core::nats::quirks::must_advertise_to_old_leaf_nodes;
 use forest_core::signed_document::ExternalClientSettings;
 use forest_core::spec::ClientProtocol;
 use forest_core::spec::server_config::{ConfiguredServer, NO_LEAF_ADVERTISE, ServerConfigState};
 use forest_core::streams::format_count;
 use parking_lot::Mutex;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use tokio::io::{self, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 
 use self::restart::PendingIngressRestart;
 use super::StepRequest;
@@ -52,7 +50,9 @@ use crate::servers::engine::server_options::{LoadedServerOptionsFile, NodeServer
 use crate::servers::engine::version::{BinaryVersionCache, runs_different_binary};
 use crate::servers::engine::{EngineProperties, config_files};
 use crate::servers::ingress::drain::drain_clients;
-use crate::servers::ingress::{IngressServerLaunchInputs, client_certificate_path, ingress_server_name};
+use crate::servers::ingress::{
+    IngressServerLaunchInputs, client_certificate_path, ingress_server_name, start_tls,
+};
 use crate::servers::reload::ServerReloader;
 use crate::share::client::ShareClient;
 
@@ -173,6 +173,7 @@ impl IngressServerReconcileStep {
             ));
         };
 
+        let chain_and_key = observed.chain_and_key(&clients)?;
         listeners::omit_blocked(&self.settings, &mut clients);
         let assigned_pooling = self.state.lock().pooling;
         let mesh = RouteMesh::new(&self.settings, addresses.address, &observed.share);
@@ -186,6 +187,7 @@ impl IngressServerReconcileStep {
             auxiliary_routes: &mesh.auxiliary_addresses(),
             pooling: mesh.pooling_of(assigned_pooling, &config_path),
             clients: &clients,
+            chain_and_key: chain_and_key.as_ref(),
         };
         let spec = inputs.launch_spec(&self.server_options(&observed.share, &clients)?);
         Ok(DesiredIngressServer::Run(Box::new(spec), Box::new(clients)))
@@ -388,10 +390,7 @@ impl IngressServerReconcileStep {
 /// Completes the TLS handshake with a server that presents the file `certificate`, and closes the connection. The server
 /// logs an error for each one that ends earlier.
 async fn finish_handshake(connection: TcpStream, certificate: &Path) -> anyhow::Result<()> {
-    let certificate = CertificateDer::from_pem_slice(&tokio::fs::read(certificate).await?)?;
-    let name = connection.peer_addr()?.ip().into();
-    let mut stream =
-        TlsConnector::from(Arc::new(pinned_tls_config(&certificate)?)).connect(name, connection).await?;
+    let mut stream = start_tls(connection, certificate).await?;
     stream.shutdown().await?;
     // Closing with unread data would reset the connection, perhaps before the server has read the end of the handshake.
     io::copy(&mut stream, &mut io::sink()).await?;
@@ -445,13 +444,28 @@ pub struct IngressStepInputs {
     has_seen_river: bool,
     /// Needed only to detect a duplicate node id.
     engine: ObservedEngine,
+    /// The automatic certificate and its key, or the node's own until that has arrived.
+    automatic_chain_and_key: Option<Arc<Secret>>,
+}
+
+impl IngressStepInputs {
+    /// Returns the certificate that `clients` get and its key, unless they use the forest's CA.
+    fn chain_and_key(&self, clients: &ExternalClientSettings) -> Result<Option<Secret>, Fault> {
+        if clients.acme.is_none() {
+            return Ok(clients.certificate.as_ref().map(SuppliedCertificate::chain_and_key));
+        }
+        let missing = || ingress_fault("the external listener starts once the node has a certificate");
+        self.automatic_chain_and_key.as_deref().cloned().ok_or_else(missing).map(Some)
+    }
 }
 
 impl ReconcileStep for IngressServerReconcileStep {
     type Inputs = IngressStepInputs;
 
     fn select_inputs(observed: &ObservedNodeState) -> Self::Inputs {
+        let automatic = observed.network.acme_chain_and_key.borrow().clone();
         IngressStepInputs {
+            automatic_chain_and_key: automatic.or_else(|| observed.network.chain_and_key.clone()),
             start_blocker: observed.network.start_blocker(),
             addresses: observed.network.addresses.clone(),
             share: observed.share.clone(),

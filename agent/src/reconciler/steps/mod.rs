@@ -19,6 +19,7 @@ mod firewall;
 mod ingress;
 mod leave;
 mod node_info;
+mod private_port;
 mod registry;
 mod share;
 mod step;
@@ -126,6 +127,7 @@ pub fn build_steps(
     let registry = RegistryEntryReconcileStep { share_client: share_client.clone(), cache: registry_cache };
     let certificates = certificates::CertificatesReconcileStep::new(Arc::clone(settings));
     let tls_ports = tls_ports::TlsPortsReconcileStep::new(Arc::clone(settings), ports);
+    let private_port = private_port::PrivatePortReconcileStep::new(Arc::clone(settings));
     let steps: OrderedSteps = vec![
         (ReconcileStepName::Address, Arc::new(address)),
         (ReconcileStepName::Share, Arc::new(ShareDirectory::new(&share_client, share_socket))),
@@ -143,6 +145,7 @@ pub fn build_steps(
         (ReconcileStepName::Engine, Arc::new(engine)),
         (ReconcileStepName::Ingress, Arc::new(ingress)),
         (ReconcileStepName::TlsPorts, Arc::new(tls_ports)),
+        (ReconcileStepName::PrivatePort, Arc::new(private_port)),
     ];
     (steps, share_client)
 }

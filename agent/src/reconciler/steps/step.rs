@@ -27,6 +27,7 @@ pub fn dependencies_of(step: ReconcileStepName) -> &'static [ReconcileStepName] 
         | Step::Tunnel
         | Step::Certificates
         | Step::TlsPorts
+        | Step::PrivatePort
         | Step::Leave => &[],
         Step::ClusterRecord => &[Step::Share],
         Step::Registry => &[Step::Address, Step::Share],

@@ -88,7 +88,8 @@ impl TlsPortsReconcileStep {
                 continue;
             }
 
-            let automatic = entry.certificate.and(observed.network.acme_chain_and_key.borrow().clone());
+            let is_automatic = trusted.document.content().spec.has_automatic_certificate(entry);
+            let automatic = observed.network.acme_chain_and_key.borrow().clone().filter(|_| is_automatic);
             let chain_and_key = automatic.unwrap_or_else(|| Arc::clone(&chain_and_key));
             desired.configs.insert(tls_port, TlsProxyConfig { target_port: entry.port, chain_and_key });
         }

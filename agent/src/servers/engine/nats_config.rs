@@ -16,7 +16,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use forest_basics::binary::Sha256;
 use forest_core::keys::NodeKey;
 use forest_core::nats::account::SYSTEM_ACCOUNT;
 use forest_core::nats::names::NODE_TAG_PREFIX;
@@ -104,6 +103,8 @@ pub enum NatsServerRole<'a> {
     Ingress {
         clients: &'a ExternalClientSettings,
         certificate: &'a Path,
+        /// Changes with that file, unless the step `certificates` writes it and reloads the server.
+        certificate_digest: Option<&'a str>,
         limits: IngressClientLimits,
         /// The subjects that even an unrestricted user can neither publish nor subscribe to.
         denied: &'a [&'a str],
@@ -214,7 +215,15 @@ impl NatsServerConfigInputs<'_> {
         }
 
         if let Some(cluster) = &self.cluster {
-            if let NatsServerRole::Ingress { clients, certificate, limits, denied, monitor } = self.role {
+            if let NatsServerRole::Ingress {
+                clients,
+                certificate,
+                certificate_digest,
+                limits,
+                denied,
+                monitor,
+            } = self.role
+            {
                 if let Some(monitor) = monitor {
                     text.value("http", &quote(monitor.to_string().as_bytes()));
                 }
@@ -228,7 +237,7 @@ impl NatsServerConfigInputs<'_> {
                     cluster,
                     self.client_listen.port(),
                 );
-                render_client_tls(&mut text, clients, certificate);
+                render_client_tls(&mut text, certificate, certificate_digest);
                 protocols::render_listeners(
                     &mut text,
                     clients,
@@ -317,10 +326,10 @@ fn quoted_path(path: &Path) -> String {
 }
 
 /// Renders the TLS settings of the ingress server's client port.
-fn render_client_tls(text: &mut NatsConfigTextBuilder, clients: &ExternalClientSettings, certificate: &Path) {
-    if let Some(supplied) = &clients.certificate {
+fn render_client_tls(text: &mut NatsConfigTextBuilder, certificate: &Path, digest: Option<&str>) {
+    if let Some(digest) = digest {
         // The digest makes the config text change with the certificate, which triggers a reload.
-        text.comment(&format!("certificate {}", Sha256::digest(&supplied.chain).hex_prefix(8)));
+        text.comment(&format!("certificate {digest}"));
     }
     text.block("tls", |block| render_certificate(block, certificate));
 }

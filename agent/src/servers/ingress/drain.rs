@@ -17,7 +17,6 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use forest_basics::http::pinned_tls_config;
 use forest_basics::wait::Poller;
 use forest_core::keys::NodeKey;
 use forest_core::nats::account::SYSTEM_ACCOUNT;
@@ -25,13 +24,11 @@ use forest_core::spec::server_config::ConfiguredServer;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::system::fetch_meta_group;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::SUPPLIED_CERT_FILE_NAME;
+use super::{SUPPLIED_CERT_FILE_NAME, trust_only};
 use crate::config::AgentSettings;
 use crate::servers::engine::tls_files::ServerTlsFiles;
 use crate::servers::engine::{config_files, lame_duck};
@@ -107,8 +104,7 @@ async fn connect_if_serving_mqtt(
     } else {
         ServerTlsFiles::of_ingress(settings).cert_and_key
     };
-    let pem = tokio::fs::read(&path).await.with_context(|| format!("failed to read {}", path.display()))?;
-    let tls = pinned_tls_config(&CertificateDer::from_pem_slice(&pem)?)?;
+    let tls = trust_only(&path).await?;
 
     let address = settings.ingress_listen().client;
     Ok(Some(NatsClient::connect_to_ingress(address, key, tls, INSPECTION_TIMEOUT).await?))

@@ -7,12 +7,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use forest_basics::reason::Reason;
-use forest_core::spec::ForestSpec;
-use rustls::pki_types::ServerName;
+use forest_core::spec::{ForestSpec, INGRESS_CLIENT_PORT};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use super::handshake::ClientHandshake;
 use super::{AllowedSources, HIDDEN_CONNECT_TIMEOUT, NetworkPosition, STEP_TIMEOUT, within};
+use crate::clients::client_endpoints::format_url;
 use crate::clients::https_urls::format_https_url;
 use crate::clients::supplied_certificate::acme_tls_config;
 use crate::error::CliError;
@@ -32,14 +33,28 @@ pub(crate) async fn verify_handshakes(
     let position =
         NetworkPosition { own_addresses: Vec::from_iter(own_address), ..NetworkPosition::default() };
 
-    let mut notes = Vec::new();
-    for (name, entry) in spec.ports.iter().filter(|(_, entry)| entry.certificate.is_some()) {
+    let mut ports = Vec::new();
+    for (name, entry) in spec.ports.iter().filter(|(_, entry)| spec.has_automatic_certificate(entry)) {
         let allowed = AllowedSources::parse(&format!("ports.{name}.from"), &entry.from);
+        ports.push((entry.public_port(), ClientHandshake::TlsOnly(tls.clone()), allowed));
+    }
+    // One reload gives the certificate to all listeners of the ingress server.
+    if spec.clients.has_automatic_certificate() && !spec.users().is_empty() {
+        let allowed = spec.clients.from.as_ref().and_then(|from| AllowedSources::parse("clients.from", from));
+        ports.push((INGRESS_CLIENT_PORT, ClientHandshake::Ingress(None, tls), allowed));
+    }
+
+    let mut notes = Vec::new();
+    for (port, handshake, allowed) in ports {
         for &ip in addresses {
             let filter = allowed.as_ref().filter(|allowed| !position.is_admitted(ip, &allowed.networks));
-            let address = SocketAddr::new(ip, entry.public_port());
-            if let Some(cause) = verify_address(&tls, address, &spec.clients.hostnames, filter).await? {
-                notes.push(format!("{} ({cause})", format_https_url(&ip.to_string(), address.port())));
+            let address = SocketAddr::new(ip, port);
+            if let Some(cause) = verify_address(&handshake, address, &spec.clients.hostnames, filter).await? {
+                let url = match port {
+                    INGRESS_CLIENT_PORT => format_url("tls", &ip.to_string(), port),
+                    _ => format_https_url(&ip.to_string(), port),
+                };
+                notes.push(format!("{url} ({cause})"));
             }
         }
     }
@@ -48,7 +63,7 @@ pub(crate) async fn verify_handshakes(
 
 /// Returns why `address` is hidden from this machine, or `None` if all handshakes were completed.
 async fn verify_address(
-    tls: &TlsConnector,
+    handshake: &ClientHandshake,
     address: SocketAddr,
     hostnames: &[String],
     excluding_filter: Option<&AllowedSources>,
@@ -67,8 +82,7 @@ async fn verify_address(
             Err(err) => return Err(failed(format!("cannot connect to {address}: {err}"))),
         };
 
-        let name = ServerName::try_from(host.clone()).map_err(|err| failed(format!("{host}: {err}")))?;
-        if let Err(err) = within(STEP_TIMEOUT, tls.connect(name, stream)).await {
+        if let Err(err) = within(STEP_TIMEOUT, handshake.run(stream, host)).await {
             return Err(failed(format!("the handshake for {host} at {address} failed: {err}")));
         }
     }

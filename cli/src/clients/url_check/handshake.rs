@@ -35,6 +35,8 @@ pub(super) enum ClientHandshake {
     Ingress(Option<ClientProtocol>, TlsConnector),
     /// A `tls_port` of the spec. No data is sent, because the application's protocol is unknown.
     TlsPort { tls: TlsConnector, application_port: u16 },
+    /// The same, whether or not an application listens behind it.
+    TlsOnly(TlsConnector),
 }
 
 /// The result of an exchange in which the server responded as expected.
@@ -61,6 +63,7 @@ impl ClientHandshake {
             }
             Self::PlainWebSocket => upgrade_to_websocket(stream, address).await?,
             Self::Ingress(protocol, tls) => greet_ingress_server(stream, *protocol, tls, name).await?,
+            Self::TlsOnly(tls) => drop(tls.connect(name, stream).await?),
             Self::TlsPort { tls, application_port } => {
                 if !reaches_application(stream, tls, name).await? {
                     return Ok(ClientHandshakeOutcome::NoApplication { port: *application_port });

@@ -1,4 +1,4 @@
-//! The end of `apply` for a forest with TLS ports: it verifies their automatic certificates, and reports their URLs.
+//! The end of `apply` for a forest with further ports: it verifies the automatic certificates, and reports the URLs.
 
 use futures::FutureExt as _;
 use schemars::JsonSchema;
@@ -6,14 +6,18 @@ use serde::Serialize;
 
 use crate::clients::https_urls::HttpsUrls;
 use crate::commands::change::{Change, ChangeReport, ChangeResult};
+use crate::execute::Executor;
 use crate::execute::certificates::{CertificateDemand, verify_certificates};
 use crate::plan::Plan;
 use crate::ui::Text;
 
-/// The results of `apply` for a forest with TLS ports.
+/// The results of `apply` for a forest with TLS ports or a private port.
 #[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct ApplyOutput {
     https_urls: HttpsUrls,
+    /// The URLs of the port of `clients.private`. They are absent without one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    private_port_urls: Vec<String>,
 }
 
 impl Change<'_> {
@@ -40,19 +44,24 @@ impl Change<'_> {
         }
     }
 
-    /// Adds the URLs of the TLS ports to `report`, if the forest has any.
-    pub(in crate::commands) async fn report_https_urls(&self, report: &mut ChangeReport) {
-        let spec = &self.executor.document.spec;
-        if !spec.has_tls_ports() {
+    /// Adds the URLs of the TLS ports and of the private port to `report`, if the forest has any.
+    pub(in crate::commands) async fn report_urls(&self, report: &mut ChangeReport) {
+        let Executor { forest, document, .. } = &self.executor;
+        let spec = &document.spec;
+        let private_port_urls = forest.private_port_urls(&document.clients()).await;
+        if !spec.has_tls_ports() && private_port_urls.is_empty() {
             return;
         }
 
         let mut probes = Vec::new();
-        if spec.clients.hostnames.is_empty() {
-            probes = self.executor.forest.probe_all().await;
+        if spec.has_tls_ports() && spec.clients.hostnames.is_empty() {
+            probes = forest.probe_all().await;
         }
         let https_urls = HttpsUrls::of(spec, &probes);
         report.add_line(https_urls.lines());
-        report.details = serde_json::json!(ApplyOutput { https_urls });
+        if !private_port_urls.is_empty() {
+            report.add_line(Text::field("no tls", private_port_urls.join(",")));
+        }
+        report.details = serde_json::json!(ApplyOutput { https_urls, private_port_urls });
     }
 }

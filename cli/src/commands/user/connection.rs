@@ -11,7 +11,7 @@ use forest_basics::secret::Secret;
 use forest_core::keys::ca::common_server_name;
 use forest_core::nats::names::NatsUserName;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
-use forest_core::spec::ClientProtocol;
+use forest_core::spec::{ClientProtocol, UserProtocol};
 use futures::future::join_all;
 use ipnet::Ipv4Net;
 use rustls::ClientConfig;
@@ -21,6 +21,7 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use crate::clients::client_endpoints::{ClientEndpoints, format_url};
+use crate::clients::ingress::WrittenContexts;
 use crate::clients::keyring::ClientCredentialStore;
 use crate::error::CliError;
 use crate::machines::discovery::LocatedForest;
@@ -42,6 +43,9 @@ pub struct ConnectionDetails {
     pub(super) servers: String,
     /// Comma-separated URLs for NATS over TLS in private cloud networks, or `null` if no node is attached to one.
     private_servers: Option<String>,
+    /// Comma-separated URLs for NATS without TLS. They are absent unless the user can use the port of `clients.private`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    private_port_servers: Option<String>,
     /// Path of the file that contains the user's nkey seed, or `null` if this machine has none.
     pub(super) key_file: Option<PathBuf>,
     /// Path of the CA certificate with which clients verify the servers, or `null` if operating systems trust them.
@@ -63,7 +67,7 @@ impl ConnectionDetails {
         forest: &LocatedForest<'_>,
         clients: &ExternalClientSettings,
         user: &ExternalNatsUser,
-        endpoints: &ClientEndpoints,
+        WrittenContexts { endpoints, private_port_urls, .. }: &WrittenContexts,
         keyring: &ClientCredentialStore,
     ) -> Result<Self, CliError> {
         let name = &user.name;
@@ -75,7 +79,8 @@ impl ConnectionDetails {
             Some(endpoints.urls(clients, protocol)?.join(","))
         };
 
-        let supplied_name = clients.certificate.as_ref().and(clients.hostnames.first());
+        let supplied_name = clients.hostnames.first().filter(|_| !clients.uses_forest_ca());
+        let has_private_port = !private_port_urls.is_empty() && user.spec.may_use(UserProtocol::Nats);
         let has_seed = keyring.has_seed_of(user)?;
         let has_mqtt_password = has_seed && user.spec.has_generated_key() && admits(ClientProtocol::Mqtt);
         let has_leaf_config = has_seed && admits(ClientProtocol::LeafNodes);
@@ -83,6 +88,7 @@ impl ConnectionDetails {
         Ok(Self {
             servers: endpoints.nats_urls().join(","),
             private_servers: private_urls(forest, endpoints),
+            private_port_servers: has_private_port.then(|| private_port_urls.join(",")),
             key_file: has_seed.then(|| keyring.seed_path(name)),
             ca_file: keyring.trusted_ca_path(clients),
             tls_name: supplied_name.cloned().unwrap_or_else(|| common_server_name(&forest.record.id)),
@@ -94,10 +100,10 @@ impl ConnectionDetails {
     }
 
     /// Returns the comma-separated URLs for an application's code: the private ones if the firewall admits no client at the
-    /// public ones. A supplied certificate lacks the private addresses, so code that used them would reject it.
+    /// public ones. Any other certificate than the forest's lacks the private addresses, so code that used them would reject it.
     pub(super) fn servers_for_code(&self, clients: &ExternalClientSettings) -> &str {
         match &self.private_servers {
-            Some(urls) if clients.certificate.is_none() && admits_only_private_networks(clients) => urls,
+            Some(urls) if clients.uses_forest_ca() && admits_only_private_networks(clients) => urls,
             _ => &self.servers,
         }
     }
@@ -110,7 +116,7 @@ impl ConnectionDetails {
         }
 
         let note = format!("in the private network, connect to {urls} instead");
-        if clients.certificate.is_some() {
+        if !clients.uses_forest_ca() {
             return Some(format!("{note}, and verify the TLS name {}", self.tls_name));
         }
         Some(note)
@@ -120,6 +126,7 @@ impl ConnectionDetails {
     pub(super) fn render(&self, name: &str) -> Text {
         let mut lines = Text::field("servers", &self.servers);
         lines.extend(self.private_servers.as_ref().map(|urls| Text::field("private", urls)));
+        lines.extend(self.private_port_servers.as_ref().map(|urls| Text::field("no tls", urls)));
         if let Some(path) = &self.key_file {
             lines.push(Text::field("key", format!("{} (secret; give it only to {name})", path.display())));
         }
@@ -287,6 +294,7 @@ mod tests {
         let details = ConnectionDetails {
             servers: public.to_owned(),
             private_servers: Some(private.to_owned()),
+            private_port_servers: None,
             key_file: None,
             ca_file: None,
             tls_name: String::new(),

@@ -36,6 +36,7 @@ impl Reason {
                 | Self::PeerNoRoute
                 | Self::IngressUnavailable
                 | Self::TlsPortUnavailable
+                | Self::PrivatePortUnavailable
                 | Self::Leaving
                 | Self::NimsforestPreparingStore
                 | Self::NimsforestNotReady

@@ -174,7 +174,8 @@ impl<'a> ConfigField<'a> {
     fn child(&self, name: &str, node: Option<&'a YamlNode>) -> Self {
         if let Some(schema) = self.schema["properties"].get(name) {
             // A mapping without a value counts as omitted, because all its lines may be commented out.
-            let has_keys = json_type(schema) == "object" || is_section(&schema["items"]);
+            let has_keys =
+                json_type(schema) == "object" || is_section(schema) || is_section(&schema["items"]);
             let node = node.filter(|node| !(has_keys && matches!(node.kind, YamlValue::Empty)));
             return self.nested(schema, join(&self.path, name), node);
         }
@@ -192,7 +193,7 @@ impl<'a> ConfigField<'a> {
     }
 
     fn nested(&self, schema: &'a Value, path: String, node: Option<&'a YamlNode>) -> Self {
-        // A key that takes either a list or a mapping has a schema for each.
+        // A key that takes a mapping or another kind of value has a schema for each.
         let is_mapping = node.is_some_and(|node| matches!(node.kind, YamlValue::Map(_)));
         let shape = if is_mapping { "object" } else { "array" };
         let mut alternatives = schema["anyOf"].as_array().into_iter().flatten();
@@ -214,8 +215,6 @@ impl<'a> ConfigField<'a> {
             Some(YamlValue::Map(_)) => "a mapping",
         };
         let subject = if self.path.is_empty() { "the file " } else { "" };
-        let hint =
-            self.schema["x-mismatch-hint"].as_str().map(|hint| format!("; {hint}")).unwrap_or_default();
-        self.problem(format!("{subject}is {actual}"), format!("expected {expected}{hint}"))
+        self.problem(format!("{subject}is {actual}"), format!("expected {expected}"))
     }
 }

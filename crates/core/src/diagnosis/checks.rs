@@ -254,7 +254,9 @@ fn effect_of(name: HealthCheckName, reason: Option<Reason>) -> &'static str {
         (_, Some(Reason::SuppliedCertificateExpired | Reason::AcmeCertificateExpired)) => EXPIRY_EFFECT,
         (_, Some(Reason::AcmeCertificateMissing)) => "public clients may reject the node's TLS ports",
         (_, Some(Reason::IngressUnavailable)) => "external clients cannot connect to the node",
-        (_, Some(Reason::TlsPortUnavailable)) => "connections to that port of the node fail",
+        (_, Some(Reason::TlsPortUnavailable | Reason::PrivatePortUnavailable)) => {
+            "connections to that port of the node fail"
+        }
         (_, Some(Reason::RouteToNonMember)) => "another server can read all messages",
         (_, Some(Reason::DiskFullRepeatedly)) => {
             "the server is likely to stop again, which disconnects its clients"

@@ -25,7 +25,8 @@ pub(super) fn find(state: &ForestState<'_>) -> Option<Problem> {
     );
     let others = if names.len() == 1 { "" } else { ", and likewise for the other users" };
     let next = format!(
-        "set the inbox prefix of {first}'s clients to {}{others}; `morpheus user show FOREST {first}` prints their settings",
+        "set the inbox prefix of {first}'s clients to {}{others}; if they have no such setting, add \"_INBOX.>\" to the \
+         user's `subscribe` in the spec, which lets it read the replies to other clients of its account",
         InboxPrefix::of_user(first)
     );
     Some(Problem::new(ProblemSubject::Forest, Reason::InboxDenied, &message, EFFECT, state.instruct(&next)))

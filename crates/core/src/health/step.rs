@@ -71,6 +71,8 @@ pub enum ReconcileStepName {
     Ingress,
     /// The agent accepts TLS on each `tls_port` of the spec, with the current certificate.
     TlsPorts,
+    /// The agent accepts the clients of `clients.private` on each private address.
+    PrivatePort,
 }
 
 impl ReconcileStepName {

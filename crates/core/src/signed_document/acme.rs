@@ -8,14 +8,14 @@ use super::ForestDocument;
 use crate::keys::generate_p256_key;
 
 impl ForestDocument {
-    /// Returns the account's P-256 key as PKCS #8 PEM. It is `None` unless a port has `certificate: auto`, and while the
+    /// Returns the account's P-256 key as PKCS #8 PEM. It is `None` unless the spec has `certificate: auto`, and while the
     /// document is sealed.
     #[must_use]
     pub fn acme_account_key(&self) -> Option<&Secret> {
         self.acme_account_key.as_ref()
     }
 
-    /// Returns a short digest of the host names and the `acme` section, or `None` unless a port has `certificate: auto`.
+    /// Returns a short digest of the host names and the `acme` section, or `None` unless the spec has `certificate: auto`.
     #[must_use]
     pub fn acme_settings_digest(&self) -> Option<String> {
         if !self.spec.uses_acme() {

@@ -11,7 +11,8 @@ use super::{ClosedPorts, ForestDocument};
 use crate::keys::ca::SuppliedCertificate;
 use crate::nats::names::{InboxPrefix, NatsUserName, PublicNkey};
 use crate::spec::{
-    ANY_NETWORK, AccountSpec, ClientProtocol, ForestSpec, PortSpec, SubjectPermissions, UserSpec,
+    ANY_NETWORK, AccountSpec, AcmeSpec, ClientProtocol, ForestSpec, PortCertificate, PortSpec,
+    PrivatePortSpec, SubjectPermissions, UserSpec,
 };
 
 /// What the servers need in order to authenticate a user, besides the keys in the spec. It does not let anyone log in.
@@ -74,8 +75,12 @@ pub struct ExternalClientSettings {
     pub listeners: BTreeMap<ClientProtocol, u16>,
     /// Whether the WebSocket listener has no TLS.
     pub websocket_no_tls: bool,
-    /// The certificate that clients see, or `None` for those of the forest's CA.
+    /// The operator's own certificate, if clients see that.
     pub certificate: Option<SuppliedCertificate>,
+    /// The CA of the nodes' automatic certificates, if clients see those.
+    pub acme: Option<AcmeSpec>,
+    /// The port for clients without TLS.
+    pub private: Option<PrivatePortSpec>,
 }
 
 impl ExternalClientSettings {
@@ -83,8 +88,56 @@ impl ExternalClientSettings {
     #[must_use]
     pub fn digest(&self) -> String {
         let chain = self.certificate.as_ref().map(|certificate| &certificate.chain);
-        let loaded = json!([self.users, self.hostnames, self.listeners, self.websocket_no_tls, chain]);
-        Sha256::digest(loaded.to_string()).hex_prefix(8)
+        let mut loaded =
+            json!([self.users, self.hostnames, self.listeners, self.websocket_no_tls, chain]).to_string();
+        // Without these two, the digest is the one that the agents of release 0.2 report.
+        loaded.extend(self.acme.as_ref().map(AcmeSpec::directory_url));
+        loaded.extend(self.anonymous_login());
+        Sha256::digest(loaded).hex_prefix(8)
+    }
+
+    /// Returns a short digest of the private port's settings, or `None` if it is closed.
+    #[must_use]
+    pub fn private_port_digest(&self) -> Option<String> {
+        let private = self.private.as_ref().filter(|_| !self.users.is_empty())?;
+        Some(Sha256::digest(json!(private).to_string()).hex_prefix(8))
+    }
+
+    /// Returns whether clients see a certificate from the forest's CA.
+    #[must_use]
+    pub fn uses_forest_ca(&self) -> bool {
+        self.certificate.is_none() && self.acme.is_none()
+    }
+
+    /// Returns the CA of any other certificate, unless operating systems trust it.
+    #[must_use]
+    pub fn other_private_ca(&self) -> Option<&str> {
+        match &self.acme {
+            Some(acme) => acme.roots.as_deref(),
+            None => self.certificate.as_ref()?.ca.as_deref(),
+        }
+    }
+
+    /// Returns the name under which the servers know a client of the private port that has no login.
+    #[must_use]
+    pub fn anonymous_login(&self) -> Option<String> {
+        self.private.as_ref()?.anonymous_login()
+    }
+
+    /// Returns the user as which such a client acts.
+    #[must_use]
+    pub fn anonymous_user(&self) -> Option<&ExternalNatsUser> {
+        self.user(self.private.as_ref()?.no_auth_user.as_ref()?.as_str())
+    }
+
+    /// Returns the user that a server reports as `login`, which is a name or a public key.
+    #[must_use]
+    pub fn find_by_login(&self, login: &str) -> Option<&ExternalNatsUser> {
+        if self.anonymous_login().is_some_and(|anonymous| anonymous == login) {
+            return self.anonymous_user();
+        }
+        let has_key = |user: &&ExternalNatsUser| user.keys().any(|key| key.as_str() == login);
+        self.user(login).or_else(|| self.users.iter().find(has_key))
     }
 
     /// Returns whether `protocol` is enabled.
@@ -127,7 +180,7 @@ impl ForestDocument {
         let clients = self.clients();
         let has_clients =
             !clients.users.is_empty() || self.spec.ports.values().any(PortSpec::presents_client_certificate);
-        has_clients && clients.certificate.is_none()
+        has_clients && clients.uses_forest_ca()
     }
 
     /// Returns a short digest of the TLS ports, their targets, the host names and the supplied certificate, or `None`
@@ -138,9 +191,11 @@ impl ForestDocument {
             return None;
         }
 
-        let entries = self.spec.ports.values();
-        let targets: BTreeMap<u16, _> =
-            entries.filter_map(|entry| Some((entry.tls_port?, (entry.port, entry.certificate)))).collect();
+        let mut targets = BTreeMap::new();
+        for entry in self.spec.ports.values() {
+            let certificate = self.spec.has_automatic_certificate(entry).then_some(PortCertificate::Auto);
+            targets.extend(entry.tls_port.map(|tls_port| (tls_port, (entry.port, certificate))));
+        }
         let chain = self.supplied_certificate.as_ref().map(|certificate| &certificate.chain);
         let served = json!([targets, self.spec.clients.hostnames, chain]);
         Some(Sha256::digest(served.to_string()).hex_prefix(8))
@@ -166,6 +221,8 @@ impl ForestDocument {
             listeners: clients.listeners(),
             websocket_no_tls: clients.websocket_no_tls,
             certificate: self.supplied_certificate.clone(),
+            acme: clients.has_automatic_certificate().then(|| self.spec.acme.clone()),
+            private: clients.private.clone(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The `acme` section of the forest spec, and the rules for a TLS port with `certificate: auto`.
+//! The `acme` section of the forest spec, and the rules for `certificate: auto`.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::{ForestSpec, is_default};
+use super::{ForestSpec, PortSpec, is_default};
 
 /// The directory of Let's Encrypt's production service.
 pub const LETS_ENCRYPT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -26,7 +26,7 @@ const MAX_ROOTS_BYTES: usize = 16 << 10;
 const PRIVATE_TOP_LEVEL_DOMAINS: [&str; 7] =
     ["arpa", "home", "internal", "lan", "local", "localhost", "test"];
 
-/// The source of a TLS port's certificate, if it is not the one that NATS clients get.
+/// The source of a certificate that needs no files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum PortCertificate {
@@ -34,7 +34,7 @@ pub enum PortCertificate {
     Auto,
 }
 
-/// The CA that issues the certificates of TLS ports with `certificate: auto`.
+/// The CA that issues the certificates for `certificate: auto`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(deny_unknown_fields)]
 pub struct AcmeSpec {
@@ -57,10 +57,18 @@ impl AcmeSpec {
 }
 
 impl ForestSpec {
-    /// Returns whether a TLS port has `certificate: auto`.
+    /// Returns whether `clients` or a TLS port has `certificate: auto`.
     #[must_use]
     pub fn uses_acme(&self) -> bool {
-        self.ports.values().any(|entry| entry.certificate == Some(PortCertificate::Auto))
+        self.clients.has_automatic_certificate()
+            || self.ports.values().any(|entry| entry.certificate.is_some())
+    }
+
+    /// Returns whether `entry` has a TLS port that presents the automatic certificate, as its own or as that of the NATS
+    /// clients.
+    #[must_use]
+    pub fn has_automatic_certificate(&self, entry: &PortSpec) -> bool {
+        entry.tls_port.is_some() && (entry.certificate.is_some() || self.clients.has_automatic_certificate())
     }
 }
 
@@ -135,7 +143,7 @@ fn check_hostnames(spec: &ForestSpec, root: &ConfigField<'_>) -> Result<(), Conf
         return Err(root.problem_at(
             "clients.hostnames",
             message,
-            "remove it, or supply `clients.certificate` instead",
+            "remove it, or name your own files in `clients.certificate`",
         ));
     }
     Ok(())
@@ -176,7 +184,6 @@ mod tests {
             (AUTO_PORT, "clients: { hostnames: [10.0.0.1] }", "10.0.0.1 is not public"),
             (AUTO_PORT, "clients: { hostnames: [grove] }", "grove is not public"),
             (AUTO_PORT, "clients: { hostnames: [grove.internal] }", "grove.internal is not public"),
-            (AUTO_PORT, "clients: { certificate: auto }", "belongs to an entry of `ports`"),
             (AUTO_PORT, "acme: { directory: 'http://ca.example.org' }", "not an HTTPS URL"),
             (AUTO_PORT, "acme: { roots: root.pem }", "not a list of PEM certificates"),
             (AUTO_PORT, "acme: { roots: '-----BEGIN PRIVATE KEY-----' }", "not a list of PEM certificates"),

@@ -6,12 +6,13 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use forest_basics::yaml::{ConfigField, ConfigProblem, raw};
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
-    InvalidSpecValue, NIMSFOREST_OWN_WEBHOOK_PORT, UserProtocol, format_value, is_default, networks,
+    InvalidSpecValue, NIMSFOREST_OWN_WEBHOOK_PORT, PortCertificate, PrivatePortSpec, UserProtocol,
+    format_value, is_default, networks,
 };
 
 /// The ports that a node uses by default for its clients, routes, monitoring and health, and behind its webhook port.
@@ -56,16 +57,40 @@ pub struct ClientsSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(with = "bool", extend("type" = ["boolean", "integer"], "x-type" = "boolean or port"))]
     pub leafnodes: ListenerSetting,
-    /// Your own certificate for `hostnames`. Default: certificates from the forest's CA.
+    /// `auto` for certificates from Let's Encrypt, which opens port 80, or the files of your own certificate for
+    /// `hostnames`. Default: certificates from the forest's CA.
     #[serde(default, skip_serializing_if = "is_default")]
-    #[schemars(extend("x-mismatch-hint" = "`certificate: auto` belongs to an entry of `ports`"))]
-    pub certificate: Option<CertificateFilesSpec>,
+    #[schemars(schema_with = "certificate_schema")]
+    pub certificate: Option<ClientCertificateSpec>,
+    /// A port without TLS for the clients in a private network. Default: none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub private: Option<PrivatePortSpec>,
     /// Names or numeric IDs of the Unix users that may connect without a password on a node, besides root, the
     /// engine's user and the operators' ssh logins. `[any]` allows all but the ingress server's user, which never may.
     /// Default: `[]`, or `[any]` for a local forest and for one that was planted with release 0.1.
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(extend("x-type" = "list of Unix users", "items" = {"type": ["string", "integer"]}))]
     pub local_users: Option<Vec<String>>,
+}
+
+/// The source of the certificate that external clients see, if it is not the forest's CA.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum ClientCertificateSpec {
+    /// The word `auto`.
+    Automatic(PortCertificate),
+    /// The operator's own.
+    Files(CertificateFilesSpec),
+}
+
+/// Returns the schema of [`ClientCertificateSpec`]. It keeps the keys of the mapping, so that they are documented.
+fn certificate_schema(generator: &mut SchemaGenerator) -> Schema {
+    let mut schema = CertificateFilesSpec::json_schema(generator);
+    let alternatives = json!([{"const": PortCertificate::Auto}, schema]);
+    schema.remove("type");
+    schema.insert("anyOf".to_owned(), alternatives);
+    schema.insert("x-type".to_owned(), "`auto`, or mapping".into());
+    schema
 }
 
 /// The PEM files of the certificate that external clients see. Paths are relative to the spec file.
@@ -184,7 +209,37 @@ impl ClientsSpec {
     /// Returns the first key of the section that has no effect without an ingress server.
     #[must_use]
     pub fn key_that_needs_ingress(&self) -> Option<&'static str> {
-        self.listeners().into_keys().next().map(ClientProtocol::key)
+        let private = self.private.as_ref().map(|_| "private");
+        self.listeners().into_keys().next().map(ClientProtocol::key).or(private)
+    }
+
+    /// Returns whether `certificate` is `auto`.
+    #[must_use]
+    pub fn has_automatic_certificate(&self) -> bool {
+        matches!(self.certificate, Some(ClientCertificateSpec::Automatic(_)))
+    }
+
+    /// Returns the files that `certificate` names, if it does.
+    #[must_use]
+    pub fn certificate_files(&self) -> Option<&CertificateFilesSpec> {
+        match &self.certificate {
+            Some(ClientCertificateSpec::Files(files)) => Some(files),
+            _ => None,
+        }
+    }
+
+    /// Keeps only the names of those files, as they are stored, because directories differ between machines.
+    pub fn remove_certificate_directories(&mut self) {
+        self.map_certificate_paths(|path| path.file_name().unwrap_or_default().into());
+    }
+
+    pub(super) fn map_certificate_paths(&mut self, convert: impl Fn(&Path) -> PathBuf) {
+        if let Some(ClientCertificateSpec::Files(files)) = &mut self.certificate {
+            let CertificateFilesSpec { cert_file, key_file, ca_file } = files;
+            for path in [cert_file, key_file].into_iter().chain(ca_file) {
+                *path = convert(path);
+            }
+        }
     }
 
     pub(super) fn validate_and_normalize(&mut self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
@@ -197,17 +252,8 @@ impl ClientsSpec {
             return Err(section.problem_at("local_users", "`any` already includes every user", remedy));
         }
 
-        for (_, path) in section.at("certificate").pairs()? {
-            // A later error would print the "path".
-            if path.text()?.contains("-----BEGIN") {
-                let remedy = "save the text in a file, and write the file's path";
-                return Err(path.problem("contains PEM text", remedy));
-            }
-        }
-        if let Some(field) = section.get("certificate")
-            && self.hostnames.is_empty()
-        {
-            return Err(field.problem("needs `clients.hostnames`", "list the names that clients connect to"));
+        if self.certificate_files().is_some() {
+            self.check_certificate_files(&section.at("certificate"))?;
         }
 
         if self.websocket_no_tls && self.websocket == ListenerSetting::Disabled {
@@ -226,23 +272,29 @@ impl ClientsSpec {
             }
             used_ports.push(port);
         }
-        Ok(())
-    }
-}
 
-impl CertificateFilesSpec {
-    /// Returns the form that is stored. It has only file names, because directories differ between machines.
-    #[must_use]
-    pub fn without_directories(&self) -> Self {
-        self.map_paths(|path| path.file_name().unwrap_or_default().into())
-    }
-
-    pub(super) fn map_paths(&self, convert: impl Fn(&Path) -> PathBuf) -> Self {
-        Self {
-            cert_file: convert(&self.cert_file),
-            key_file: convert(&self.key_file),
-            ca_file: self.ca_file.as_deref().map(convert),
+        let Some(private) = &mut self.private else { return Ok(()) };
+        if used_ports.contains(&private.port()) {
+            let message = format!("the forest already uses port {}", private.port());
+            return Err(section.problem_at("private.port", message, "choose another port"));
         }
+        private.validate_and_normalize(&section.at("private"))
+    }
+
+    fn check_certificate_files(&self, section: &ConfigField<'_>) -> Result<(), ConfigProblem> {
+        for (_, path) in section.pairs()? {
+            // A later error would print the "path".
+            if path.text()?.contains("-----BEGIN") {
+                let remedy = "save the text in a file, and write the file's path";
+                return Err(path.problem("contains PEM text", remedy));
+            }
+        }
+        if self.hostnames.is_empty() {
+            return Err(
+                section.problem("needs `clients.hostnames`", "list the names that clients connect to")
+            );
+        }
+        Ok(())
     }
 }
 
@@ -282,8 +334,6 @@ fn parse_host(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::spec::ForestSpec;
 
@@ -298,6 +348,16 @@ mod tests {
         assert_eq!(spec.listeners(), expected);
         assert_eq!(json!(spec), json!({"websocket": 9443, "mqtt": true}));
         assert_eq!(serde_json::from_value::<ClientsSpec>(json!(spec)).unwrap(), spec);
+    }
+
+    #[test]
+    fn certificate_is_automatic_or_has_files_and_is_stored_as_written() {
+        for certificate in [json!("auto"), json!({"cert_file": "a", "key_file": "b"})] {
+            let spec = parse(&format!("hostnames: [nats.example.org], certificate: {certificate}")).unwrap();
+            assert_eq!(spec.has_automatic_certificate(), certificate == "auto");
+            assert_eq!(json!(spec)["certificate"], certificate);
+            assert_eq!(serde_json::from_value::<ClientsSpec>(json!(spec)).unwrap(), spec);
+        }
     }
 
     #[test]
@@ -327,6 +387,9 @@ mod tests {
             ("hostnames: ['example.org:4224']", "neither a host name"),
             ("hostnames: ['*.example.org']", "neither a host name"),
             ("hostnames: [192.0.2.256]", "neither a host name"),
+            ("certificate: atuo", "did you mean `auto`"),
+            ("certificate: { cert_file: a }", "key_file"),
+            ("certificate: auto, websocket: 80", "needs port 80"),
             ("certificate: { cert_file: a, key_file: b }", "needs `clients.hostnames`"),
             ("hostnames: [a], certificate: { cert_file: a, key_file: '-----BEGIN x' }", "contains PEM"),
         ] {

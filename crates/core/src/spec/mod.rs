@@ -30,6 +30,7 @@ mod monitoring;
 mod networks;
 mod pitfalls;
 mod ports;
+mod private_port;
 mod server;
 pub mod server_config;
 mod ssh_key;
@@ -63,7 +64,8 @@ pub use accounts::{AccountSpec, DeclaredStream, account_key};
 pub use acme::{ACME_CHALLENGE_PORT, AcmeSpec, LETS_ENCRYPT_DIRECTORY, MAX_ACME_NODES, PortCertificate};
 pub use backup::{BackupSchedule, BackupSpec};
 pub use clients::{
-    CertificateFilesSpec, ClientProtocol, ClientsSpec, ListenerSetting, MIN_UNPRIVILEGED_PORT,
+    CertificateFilesSpec, ClientCertificateSpec, ClientProtocol, ClientsSpec, ListenerSetting,
+    MIN_UNPRIVILEGED_PORT,
 };
 pub use diff::{SpecDifference, SpecDifferenceKind};
 pub use effects::{LossRisk, UpdateEffect};
@@ -75,9 +77,10 @@ pub use machines::{InvalidMachineSpec, MachineSpec};
 pub use monitoring::{MetricsSpec, NotifySpec, NotifyUrls, VerifySpec};
 pub use networks::ANY_NETWORK;
 pub use ports::{
-    EPHEMERAL_PORTS, NIMSFOREST_OWN_WEBHOOK_PORT, NIMSFOREST_WEBHOOK_VARIABLE, NimsforestHttpPorts,
-    NimsforestPortConflict, PortSpec,
+    EPHEMERAL_PORTS, INGRESS_CLIENT_PORT, NIMSFOREST_OWN_WEBHOOK_PORT, NIMSFOREST_WEBHOOK_VARIABLE,
+    NimsforestHttpPorts, NimsforestPortConflict, PortSpec,
 };
+pub use private_port::{PrivatePortSpec, is_private_network};
 pub use server::{OPTION_BLOCKS, REFUSED_SERVER_OPTIONS, RefusedServerOptions, ServerOptions};
 pub use ssh_key::AuthorizedKey;
 pub(crate) use streams::STUCK_AFTER_KEY;
@@ -287,6 +290,10 @@ impl ForestSpec {
         spec.engine.validate(&root.at("engine"))?;
         spec.server = ServerOptions::parse(&root.at("server"))?;
         spec.clients.validate_and_normalize(&root.at("clients"))?;
+        if let Some(problem) = spec.find_anonymous_user_problem() {
+            let remedy = "name one of the spec's users that may connect with NATS";
+            return Err(root.problem_at("clients.private.no_auth_user", problem, remedy));
+        }
         spec.monitoring_from = networks::parse(&root, "monitoring_from")?;
         ports::validate_and_normalize(&mut spec, &root.at("ports"))?;
         acme::validate(&spec, &root)?;
@@ -331,9 +338,7 @@ impl ForestSpec {
         for path in standby_binary.iter_mut().chain(files) {
             *path = dir.join(&path);
         }
-        if let Some(files) = &mut self.clients.certificate {
-            *files = files.map_paths(|path| dir.join(path));
-        }
+        self.clients.map_certificate_paths(|path| dir.join(path));
     }
 
     /// Fills in the keys that keep their `current` value if a file omits them. These describe machines, binaries and

@@ -9,13 +9,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::clients::{MIN_UNPRIVILEGED_PORT, NODE_PORTS, WEB_PORTS};
-use super::{ACME_CHALLENGE_PORT, ANY_NETWORK, ForestSpec, PortCertificate, networks};
+use super::{ACME_CHALLENGE_PORT, ANY_NETWORK, ForestSpec, PortCertificate, PrivatePortSpec, networks};
 
 /// The range from which Linux picks ports by default, among them NimsForest's client port, which has no password.
 pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32768..=60999;
 
 /// The default port for NATS clients with a login.
-const INGRESS_CLIENT_PORT: u16 = 4224;
+pub const INGRESS_CLIENT_PORT: u16 = 4224;
 
 /// The variable that holds the address of NimsForest's management API.
 const NIMSFOREST_API_VARIABLE: &str = "NIMSFOREST_API";
@@ -156,7 +156,8 @@ impl ForestSpec {
     /// Returns the fixed ports of the forest's own servers and agents.
     #[must_use]
     pub fn server_ports(&self) -> BTreeSet<u16> {
-        NODE_PORTS.into_iter().chain(self.clients.listeners().into_values()).collect()
+        let private = self.clients.private.as_ref().map(PrivatePortSpec::port);
+        NODE_PORTS.into_iter().chain(self.clients.listeners().into_values()).chain(private).collect()
     }
 }
 

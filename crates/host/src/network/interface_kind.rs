@@ -22,7 +22,7 @@ pub(super) enum NetworkInterfaceRank {
 }
 
 /// Type of a network interface, regardless of routing.
-enum NetworkInterfaceKind {
+pub(super) enum NetworkInterfaceKind {
     /// Hardware, or a virtual interface on top of hardware.
     Physical,
     VethPair,
@@ -68,7 +68,7 @@ pub(super) fn classify_interface(
     }
 }
 
-fn interface_kind(network: &HostNetwork, link: &NetworkInterface) -> NetworkInterfaceKind {
+pub(super) fn interface_kind(network: &HostNetwork, link: &NetworkInterface) -> NetworkInterfaceKind {
     if link.loopback {
         return NetworkInterfaceKind::HostInternal("loopback");
     }

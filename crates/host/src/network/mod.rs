@@ -4,12 +4,14 @@
 //! netlink ──► HostNetwork ───────► interface_kind: classifies each interface
 //!                                    └──► select: selects the best address ──► sticky: keeps it while it exists
 //!                                    └──► source_addresses: lists the possible source addresses of packets to peers
+//!                                    └──► private_addresses: lists the addresses for clients in private networks
 //! ```
 //!
 //! Only [`netlink`] queries the system. The other modules are pure.
 
 mod interface_kind;
 pub mod netlink;
+pub mod private_addresses;
 pub mod select;
 pub mod source_addresses;
 pub mod sticky;

@@ -1,18 +1,24 @@
 //! The steps in which the agents obtain and renew their certificates from Pebble, while the [`shop`] application takes
 //! webhooks.
 
-use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
+use std::sync::Arc;
 use std::time::Duration;
 
 use forest_core::health::AcmeReport;
+use forest_tests::application_probe::ExternalLogin;
+use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::{CachingResolver, CapturedCommandOutput};
 use forest_tests::nimsforest::shop::{self, Webhook};
 use forest_tests::nimsforest::{WebhookConnection, tls_config_trusting};
 use forest_tests::wait::{sleep_poll_intervals, wait_for_value, wait_until};
 use forest_tests::webhook::WebhookReceiver;
 use jiff::Timestamp;
+use rustls::{ClientConnection, StreamOwned};
 use serde_json::{Value, json};
 
+use super::accounts::STAGING_PASSWORD;
 use super::agreement::Journey;
 use super::forest::{JourneyForest, JourneyNode, OPERATOR_HOST};
 use super::standbys::reload_each_agent;
@@ -53,13 +59,74 @@ pub(super) fn nodes_renew_three_times_without_morpheus(journey: &mut Journey) {
     assert_every_webhook_runs_once(forest, sender);
 }
 
+pub(super) fn every_listener_gets_the_certificate_and_a_renewal_closes_no_connection(journey: &mut Journey) {
+    let forest = &journey.forest;
+    let nodes = forest.nodes();
+    DeployedShop::open(forest);
+    let add_listeners = |spec: &mut Value| {
+        spec["users"]["app"] = json!({"unrestricted": true, "password": "${STAGING_PASSWORD}"});
+        for protocol in ["websocket", "mqtt", "leafnodes"] {
+            spec["clients"][protocol] = json!(true);
+        }
+    };
+    forest.apply_edited("5m", add_listeners).assert_exit_code(0);
+    let mut login = forest.run_ok("user show grove app");
+    login["servers"] = json!(format!("tls://[{}]:4224", nodes[0].ip));
+    let login = serde_json::from_value::<ExternalLogin>(login).unwrap().with_password(STAGING_PASSWORD);
+    let earlier =
+        forest.network().in_namespace(OPERATOR_HOST, || BlockingJetStreamTestClient::connect_as(&login));
+
+    let output = forest.apply_edited("5m", |spec| spec["clients"]["certificate"] = json!("auto"));
+
+    assert_mentions(&output.assert_exit_code(0), "trust only the current CA, as with ca.pem: app at ");
+    drop(earlier);
+    let presented = || {
+        let listeners = nodes.iter().flat_map(|node| [4224, 7422, 8443, 8883].map(|port| (node, port)));
+        let connections = listeners.map(|(node, port)| connect_to_listener(forest, node, port).unwrap());
+        Vec::from_iter(connections.map(|it| it.get_ref().conn.peer_certificates().unwrap()[0].to_vec()))
+    };
+    let first = presented();
+    let mut lasting = connect_to_listener(forest, &nodes[0], 4224).unwrap();
+    let credentials = json!({"user": "app", "pass": STAGING_PASSWORD});
+    write!(lasting.get_mut(), "CONNECT {credentials}\r\n").unwrap();
+
+    wait_until("every listener presents a new certificate", || {
+        sleep_poll_intervals(100);
+        let is_renewed = presented().iter().zip(&first).all(|(now, before)| now != before);
+        lasting.get_mut().write_all(b"PONG\r\nPING\r\n").unwrap();
+        assert!((&mut lasting).lines().any(|line| line.unwrap() == "PONG"), "the connection was closed");
+        is_renewed.then_some(())
+    });
+    forest.run_ok("doctor grove");
+
+    DeployedShop::deploy(forest);
+}
+
+/// Completes the handshake at a `port` of the ingress server, as a client that trusts only Pebble's root.
+fn connect_to_listener(
+    forest: &JourneyForest,
+    node: &JourneyNode,
+    port: u16,
+) -> anyhow::Result<BufReader<StreamOwned<ClientConnection, TcpStream>>> {
+    let mut socket = forest.network().in_namespace(OPERATOR_HOST, || TcpStream::connect((node.ip, port)))?;
+    socket.set_read_timeout(Some(Duration::from_secs(30)))?;
+    if matches!(port, 4224 | 7422) {
+        BufReader::new(&socket).skip_until(b'\n')?;
+    }
+
+    let tls = Arc::new(tls_config_trusting(&forest.pebble().issuing_root));
+    let mut session = ClientConnection::new(tls, shop::HOSTNAME.try_into()?)?;
+    session.complete_io(&mut socket)?;
+    Ok(BufReader::new(StreamOwned::new(session, socket)))
+}
+
 pub(super) fn outage_of_the_ca_is_reported_and_resolves(journey: &mut Journey) {
     let forest = &journey.forest;
     let nodes = forest.nodes();
     let shop = DeployedShop::open(forest);
     let network = forest.network();
     let receiver = WebhookReceiver::start(network.listen(OPERATOR_HOST, (network.address(OPERATOR_HOST), 0)));
-    apply_edited(forest, "5m", |spec| spec["notify"] = json!({"url": receiver.url})).assert_exit_code(0);
+    forest.apply_edited("5m", |spec| spec["notify"] = json!({"url": receiver.url})).assert_exit_code(0);
 
     forest.pebble().begin_outage();
     wait_for_reason(forest, &nodes[0], "acme_renewal_failing");
@@ -96,7 +163,7 @@ pub(super) fn agents_finish_once_a_foreign_zone_has_the_records(journey: &mut Jo
     let resolver = CachingResolver::start(forest.cloud());
     assert!(!resolver.resolves(FOREIGN_HOSTNAME) && !resolver.resolves(FOREIGN_ALIAS));
 
-    let output = apply_edited(forest, "45s", |spec| {
+    let output = forest.apply_edited("45s", |spec| {
         spec["clients"]["hostnames"] = json!([FOREIGN_HOSTNAME, FOREIGN_ALIAS]);
     });
 
@@ -155,18 +222,6 @@ fn issue_times(forest: &JourneyForest, nodes: &[JourneyNode]) -> Vec<Timestamp> 
         })
     };
     nodes.iter().map(read).collect()
-}
-
-/// Applies the forest's current spec after `edit` has changed it.
-fn apply_edited(
-    forest: &JourneyForest,
-    timeout: &str,
-    edit: impl FnOnce(&mut Value),
-) -> CapturedCommandOutput {
-    let mut spec = forest.run_ok("export grove");
-    edit(&mut spec);
-    fs::write(forest.home().join("edited.yaml"), spec.to_string()).unwrap();
-    forest.run(&format!("apply -f edited.yaml --prune --timeout {timeout}"))
 }
 
 #[track_caller]

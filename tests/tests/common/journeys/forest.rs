@@ -258,6 +258,14 @@ impl JourneyForest {
         run_command(&mut self.apply_command(keys))
     }
 
+    /// Applies the forest's current spec after `edit` has changed it.
+    pub(super) fn apply_edited(&self, timeout: &str, edit: impl FnOnce(&mut Value)) -> CapturedCommandOutput {
+        let mut spec = self.run_ok("export grove");
+        edit(&mut spec);
+        fs::write(self.home().join("edited.yaml"), spec.to_string()).unwrap();
+        self.run(&format!("apply -f edited.yaml --prune --timeout {timeout}"))
+    }
+
     /// Runs `morpheus backup create grove FLAGS` once no scheduled backup is in progress, and returns its output.
     #[track_caller]
     pub(super) fn create_backup(&self, flags: &str) -> Value {

@@ -26,6 +26,7 @@ mod mqtt_sessions;
 mod plans;
 mod power_loss;
 mod previous_release;
+mod private_port;
 mod queue;
 mod releases;
 mod rescue;
@@ -56,6 +57,7 @@ journeys! {
     Default first_forest on local {
         commands::add_and_remove_a_user(1),
         commands::grow_to_three_nodes(1),
+        private_port::client_without_a_login_is_admitted_only_while_its_network_is_listed(3),
         commands::repair_a_killed_node(3),
     }
 
@@ -209,6 +211,15 @@ journeys! {
         external::external_payments_outlast_restarts(3),
     }
 
+    Slow private_network on built_in_share {
+        private_port::applications_with_only_a_url_outlast_a_restart_and_a_death(3),
+        private_port::client_without_a_login_is_refused_everywhere_else(3),
+    }
+
+    Slow nimsforest_private_network on ssh_nimsforest {
+        private_port::applications_with_only_a_url_outlast_a_restart_and_a_death(3),
+    }
+
     Slow nimsforest_protocols on ssh_nimsforest {
         external::every_protocol_passes_through_the_queue(1),
     }
@@ -262,6 +273,7 @@ journeys! {
 
     Slow automatic_certificates on cloud_nimsforest_with_short_certificates {
         certificates::nodes_renew_three_times_without_morpheus(3),
+        certificates::every_listener_gets_the_certificate_and_a_renewal_closes_no_connection(3),
         certificates::outage_of_the_ca_is_reported_and_resolves(3),
         certificates::agents_finish_once_a_foreign_zone_has_the_records(3),
     }

@@ -141,8 +141,8 @@ pub(super) fn upgrade_under_traffic(journey: &mut Journey) {
         ingress_starts_before.iter().map(|count| count + usize::from(restarts)).collect();
     assert_eq!(count_ingress_starts(forest), expected_starts, "the starts of the ingress servers");
 
-    // A held NimsForest replaces each standby's nats-server.
-    let expected = if forest.runs_nimsforest { 3 } else { 0 };
+    // A held NimsForest replaces each standby's nats-server, and the active one keeps running.
+    let expected = if forest.runs_nimsforest { 2 } else { 0 };
     let engines = engine_pids(forest);
     let replaced = engines.iter().zip(&engines_before).filter(|(now, before)| now != before).count();
     assert_eq!(replaced, expected, "the engines have changed from {engines_before:?} to {engines:?}");

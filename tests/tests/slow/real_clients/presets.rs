@@ -170,3 +170,26 @@ fn each_preset_works_at_the_first_attempt_and_grants_nothing_else() {
         );
     }
 }
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn each_preset_works_with_the_default_inbox_once_the_user_may_subscribe_to_it() {
+    let cli = LocalForestCliFixture::new();
+    let users = SPEC.replace(": { consume", ": { subscribe: ['_INBOX.>'], consume");
+    let users = users.replace("er: { kv", "er: { subscribe: ['_INBOX.>'], kv");
+    let users = users.replace("er: { objects", "er: { subscribe: ['_INBOX.>'], objects");
+    for (user, granted) in &GRANTED_STEPS[..5] {
+        let private = format!("private: {{ from: [127.0.0.0/8], no_auth_user: {user} }}");
+        let spec = users.replace("websocket: true, leafnodes: true", &private);
+        let applied = run_with_timeout(&mut cli.apply_command(&spec, &[]));
+        assert!(applied.status.success(), "{applied:?}");
+        cli.connect_as("admin").publish_numbered("orders.new", 3);
+
+        let login = cli.run_ok(&["user", "show", "grove", user]);
+        let variables = [("URL", login["private_port_servers"].as_str().unwrap()), ("INBOX", "_INBOX")];
+        for client in [python, node_js_2, node_js] {
+            assert_outcome(client(&login["snippets"]).envs(variables), granted, "ok");
+        }
+        assert_outcome(node_js(&login["snippets"]).envs(variables), &["delete_stream"], "refused");
+    }
+}

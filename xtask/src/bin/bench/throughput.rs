@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 
 use crate::PAIRS;
 use crate::build::builds_to_compare;
-use crate::maintenance::plant;
 use crate::maintenance::reference::ReferenceCluster;
+use crate::maintenance::{plant, plant_with_clients};
 
 /// The name of the stream, which is also its only subject.
 const STREAM: &str = "RATE";
@@ -41,25 +41,48 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let (forest, login) = plant(&builds_to_compare()[0], &nats::server())?;
     let reference = ReferenceCluster::start()?;
     let forest_clients = connect_to_each_node(&login)?;
-    let local_clients = connect_to_each_local_port(&forest.run_morpheus(&["status", "bench"])?)?;
+    let urls: Vec<String> =
+        serde_json::from_value(forest.run_morpheus(&["status", "bench"])?["client_urls"].take())?;
+    let local_clients = connect_without_login(urls)?;
     let reference_clients = connect_to_each_node(&reference.login)?;
 
+    compare([
+        ("forest", &forest_clients),
+        ("its local port", &local_clients),
+        ("reference", &reference_clients),
+    ])
+}
+
+pub(crate) fn run_private_port() -> anyhow::Result<()> {
+    println!("== the same through the private port, beside bare servers without TLS or a login");
+    let clients = json!({"private": {"from": ["127.0.0.0/8"], "no_auth_user": "shop"}});
+    let (_forest, login) = plant_with_clients(&builds_to_compare()[0], &nats::server(), &clients)?;
+    let (_reference, addresses) = ReferenceCluster::start_plain()?;
+    let public_clients = connect_to_each_node(&login)?;
+    let urls = login["private_port_servers"].as_str().context("the login has no private port")?;
+    let private_clients = connect_without_login(urls.split(','))?;
+    let reference_clients = connect_without_login(addresses.map(|address| address.to_string()))?;
+
+    compare([
+        ("private port", &private_clients),
+        ("port 4224", &public_clients),
+        ("reference", &reference_clients),
+    ])
+}
+
+/// Prints the median rate of each named group of clients, which take turns.
+fn compare(groups: [(&str, &[BlockingJetStreamTestClient]); 3]) -> anyhow::Result<()> {
     for load in LOADS {
-        let mut forest_rates = Vec::new();
-        let mut local_rates = Vec::new();
-        let mut reference_rates = Vec::new();
+        let mut rates = groups.map(|_| Vec::new());
         for _ in 0..PAIRS {
-            forest_rates.push(measure_rate(&forest_clients, load)?);
-            local_rates.push(measure_rate(&local_clients, load)?);
-            reference_rates.push(measure_rate(&reference_clients, load)?);
+            for ((_, clients), rates) in groups.iter().zip(&mut rates) {
+                rates.push(measure_rate(clients, load)?);
+            }
         }
 
-        let [external, local, baseline] =
-            [forest_rates, local_rates, reference_rates].map(|mut rates| median(&mut rates));
-        println!(
-            "  {:>3} in flight: forest {external:.0}, its local port {local:.0}, reference {baseline:.0}",
-            load.publishers
-        );
+        let medians =
+            groups.iter().zip(&mut rates).map(|((name, _), rates)| format!("{name} {:.0}", median(rates)));
+        println!("  {:>3} in flight: {}", load.publishers, Vec::from_iter(medians).join(", "));
     }
     Ok(())
 }
@@ -81,13 +104,15 @@ fn connect_to_each_node(login: &Value) -> anyhow::Result<Vec<BlockingJetStreamTe
     Ok(clients)
 }
 
-/// Returns one client for the local port of each node in the forest's `status`, which has already stored a message.
-fn connect_to_each_local_port(status: &Value) -> anyhow::Result<Vec<BlockingJetStreamTestClient>> {
-    let urls: Vec<String> = serde_json::from_value(status["client_urls"].clone())?;
-
+/// Like [`connect_to_each_node`], for `urls` that need neither TLS nor a login.
+fn connect_without_login(
+    urls: impl IntoIterator<Item: AsRef<str>>,
+) -> anyhow::Result<Vec<BlockingJetStreamTestClient>> {
     let mut clients = Vec::new();
     for url in urls {
-        let client = BlockingJetStreamTestClient::connect(&[url.trim_start_matches("nats://").parse()?]);
+        let client =
+            BlockingJetStreamTestClient::connect(&[url.as_ref().trim_start_matches("nats://").parse()?]);
+        client.request(&format!("STREAM.CREATE.{STREAM}"), &json!({"name": STREAM, "num_replicas": 3}));
         client.publish_numbered(STREAM, 1);
         clients.push(client);
     }

@@ -91,7 +91,7 @@ pub(super) fn render_external(
     let render_users = |block: &mut NatsConfigTextBuilder, account: &str| {
         let users = clients.users.iter().filter(|user| logins::server_account(user) == account);
         let mut entries: Vec<_> =
-            users.flat_map(|user| logins::render(clients, user, denied, &domains)).collect();
+            users.flat_map(|user| logins::render(clients, user, cluster.key, denied, &domains)).collect();
         if account == SYSTEM_ACCOUNT && clients.accepts(ClientProtocol::Mqtt) {
             entries.push(system_users::render_agent_login(cluster.key, port));
         }

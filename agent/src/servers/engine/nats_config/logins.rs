@@ -1,5 +1,6 @@
 //! Renders the entries with which an external user logs in to the ingress server.
 
+use forest_core::keys::NodeKey;
 use forest_core::nats::account::SYSTEM_ACCOUNT;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::{ClientProtocol, UserProtocol};
@@ -7,6 +8,7 @@ use serde_json::json;
 
 use super::permissions::render_permissions;
 use super::{quote, system_users};
+use crate::servers::ingress::AnonymousLogin;
 
 /// The server's connection types for each protocol.
 const CONNECTION_TYPES: [(UserProtocol, &[&str]); 4] = [
@@ -21,10 +23,12 @@ pub(super) fn server_account(user: &ExternalNatsUser) -> &str {
     if user.spec.system { SYSTEM_ACCOUNT } else { &user.account }
 }
 
-/// Renders one entry for each key and password of `user`, for a forest that has the JetStream `domains`.
+/// Renders one entry for each key and password of `user`, on the node with `node_key` in a forest that has the JetStream
+/// `domains`.
 pub(super) fn render(
     clients: &ExternalClientSettings,
     user: &ExternalNatsUser,
+    node_key: &NodeKey,
     denied: &[&str],
     domains: &[&str],
 ) -> Vec<String> {
@@ -48,9 +52,10 @@ pub(super) fn render(
         };
         Some(format!("{{{credentials}, allowed_connection_types: {}{permissions}}}", json!(types)))
     };
-    let password = |hash: &String| {
-        format!("user: {}, password: {}", quote(user.name.as_str().as_bytes()), quote(hash.as_bytes()))
+    let login = |name: &str, hash: &str| {
+        format!("user: {}, password: {}", quote(name.as_bytes()), quote(hash.as_bytes()))
     };
+    let password = |hash: &String| login(user.name.as_str(), hash);
 
     // MQTT cannot carry the signature of an nkey.
     let keys = user.keys().map(|key| {
@@ -59,5 +64,13 @@ pub(super) fn render(
     let own_password = user.credentials.password_hash.iter().map(|hash| entry(password(hash), |_| true));
     let mqtt_password = (user.credentials.mqtt_password_hash.iter())
         .map(|hash| entry(password(hash), |protocol| protocol == UserProtocol::Mqtt));
-    keys.chain(own_password).chain(mqtt_password).flatten().collect()
+    let mut entries: Vec<_> = keys.chain(own_password).chain(mqtt_password).flatten().collect();
+
+    if clients.anonymous_user().is_some_and(|anonymous| anonymous.name == user.name)
+        && let Some(anonymous) = AnonymousLogin::of(clients, node_key)
+        && let Some(hash) = anonymous.password_hash()
+    {
+        entries.extend(entry(login(&anonymous.name, &hash), |protocol| protocol == UserProtocol::Nats));
+    }
+    entries
 }

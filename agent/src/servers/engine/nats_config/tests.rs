@@ -174,7 +174,14 @@ fn nats_config_for_external_clients_lists_each_user_that_has_an_enabled_protocol
     let certificate = Path::new("/run/routes.pem");
     let clients = ExternalClientSettings { users: users.to_vec(), ..ExternalClientSettings::default() };
     let limits = IngressClientLimits { max_connections: 100, max_pending_bytes: 2 << 20 };
-    let role = NatsServerRole::Ingress { clients: &clients, certificate, limits, denied: &[], monitor: None };
+    let role = NatsServerRole::Ingress {
+        clients: &clients,
+        certificate,
+        certificate_digest: None,
+        limits,
+        denied: &[],
+        monitor: None,
+    };
     insta::assert_snapshot!(render(Path::new("/x"), role, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"

@@ -343,7 +343,7 @@ fn recreation_notes(document: &ForestDocument, new: &ForestDocument, backup: &Op
     if new.spec.has_external_clients() && new.spec.provider == Some(MachineProviderKind::Hetzner) {
         notes.push("the nodes get new addresses, so update the clients' URLs or the DNS records of clients.hostnames".to_owned());
     }
-    if document.supplied_certificate.is_none() && document.spec.has_external_clients() {
+    if document.clients().uses_forest_ca() && document.spec.has_external_clients() {
         notes.push(match new.root.certificate == document.root.certificate {
             true => format!(
                 "the root CA {} is kept, so clients keep their ca.pem; if a lost machine may be in other hands, add --new-ca",

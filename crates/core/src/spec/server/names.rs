@@ -73,8 +73,8 @@ pub const REFUSED_SERVER_OPTIONS: &[RefusedServerOptions] = &[
     },
     RefusedServerOptions {
         names: &["no_auth_user", "websocket.no_auth_user", "mqtt.no_auth_user"],
-        reason: "external clients without a login are not supported",
-        remedy: "give each external client a key or a password under `users`",
+        reason: "it would admit clients without a login on the public listeners",
+        remedy: "use `clients.private.no_auth_user` for NATS clients in a private network, or give each client a login",
     },
     RefusedServerOptions {
         names: &["no_header_support", "proxy_protocol"],
@@ -143,8 +143,8 @@ pub const REFUSED_SERVER_OPTIONS: &[RefusedServerOptions] = &[
     },
     RefusedServerOptions {
         names: &["allow_non_tls", "websocket.no_tls", "tls.handshake_first"],
-        reason: "external clients that skip TLS, or begin it before the server's greeting, are not supported",
-        remedy: "remove the option, and have the clients use standard TLS",
+        reason: "the public listeners take no client that skips TLS, or begins it before the server's greeting",
+        remedy: "remove the option, and have the clients use standard TLS or the port of `clients.private`",
     },
     RefusedServerOptions {
         names: &["tls.cert_file", "tls.key_file", "tls.certs", "tls.cert_store"],

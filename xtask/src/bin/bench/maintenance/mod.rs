@@ -98,7 +98,17 @@ pub(crate) fn plant(
     build: &BenchmarkedBinaries,
     server: &Path,
 ) -> anyhow::Result<(BenchmarkCliSandbox, Value)> {
+    plant_with_clients(build, server, &json!({}))
+}
+
+/// Like [`plant`], with this section `clients` in the spec.
+pub(crate) fn plant_with_clients(
+    build: &BenchmarkedBinaries,
+    server: &Path,
+    clients: &Value,
+) -> anyhow::Result<(BenchmarkCliSandbox, Value)> {
     let spec = json!({
+        "clients": clients,
         "name": "bench",
         "provider": "local",
         "nodes": NODES,

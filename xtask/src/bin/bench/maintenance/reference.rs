@@ -1,7 +1,7 @@
 //! The reference: three bare servers with a forest's TLS, login and sync settings.
 
 use std::fs;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -32,6 +32,22 @@ pub(crate) struct ReferenceCluster {
 
 impl ReferenceCluster {
     pub(crate) fn start() -> anyhow::Result<Self> {
+        Self::start_with(|_| {})
+    }
+
+    /// Starts servers that have neither TLS nor a login, and returns them with the addresses for their clients.
+    pub(crate) fn start_plain() -> anyhow::Result<(Self, [SocketAddr; NODES])> {
+        let cluster = Self::start_with(|config| {
+            for section in ["", "/cluster"] {
+                if let Some(Value::Object(options)) = config.pointer_mut(section) {
+                    options.retain(|key, _| key != "tls" && key != "authorization");
+                }
+            }
+        })?;
+        Ok((cluster, ADDRESSES.map(|ip| (ip, 4222).into())))
+    }
+
+    fn start_with(edit_config: fn(&mut Value)) -> anyhow::Result<Self> {
         let dir = TempDir::new()?;
         let ca = ExternalCa::create(dir.path());
         let key = nkeys::KeyPair::new_user();
@@ -47,7 +63,8 @@ impl ReferenceCluster {
             for name in ["own.pem", "own.key"] {
                 fs::rename(dir.path().join(name), home.join(name))?;
             }
-            let config = server_config(ip, &ca.ca_file(), &key.public_key());
+            let mut config = server_config(ip, &ca.ca_file(), &key.public_key());
+            edit_config(&mut config);
             fs::write(home.join("server.conf"), format!("{config:#}"))?;
             servers.push(start_server(&home));
         }

@@ -7,7 +7,8 @@ use forest_basics::id::NodeId;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_core::health::{
     AcmeReport, GateState, HealthCheckName, HealthReport, IngressServerReport, JetStreamUsageReport,
-    LocalUsersReport, NimsforestRole, NimsforestStartResult, PeerConnectivityReport, RunningBinaries,
+    LocalUsersReport, NimsforestRole, NimsforestStartResult, PeerConnectivityReport, PrivatePortReport,
+    RunningBinaries,
 };
 use forest_core::keys::NodeKey;
 use forest_core::output::SelfReportOutput;
@@ -145,6 +146,8 @@ impl SimulatedForest {
                 without_access: Vec::new(),
                 logins: Vec::new(),
             }),
+            private_port: (clients.private_port_digest())
+                .map(|settings_digest| PrivatePortReport { settings_digest, addresses: Vec::new() }),
             tls_ports_digest: document.tls_ports_digest(),
             acme: document.acme_settings_digest().map(|settings_digest| AcmeReport {
                 settings_digest,

@@ -6,7 +6,7 @@ use forest_core::spec::AuthorizedKey;
 
 use crate::plan::summary::ChangeAction;
 use crate::plan::task::Task;
-use crate::plan::{Operation, Plan, ShareMove};
+use crate::plan::{NodeChange, Operation, Plan, ShareMove};
 
 /// One thing that the executor does. Only an [`Operation`] can be part of the operation record.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -59,6 +59,8 @@ impl Plan {
                 operation.unfinished_restore().is_some_and(|restore| restore.closed_ports == ClosedPorts::All)
             });
         let stops = has(&|operation| matches!(operation, Operation::Task(Task::Stop(_))));
+        // A deployment restarts one server, and is repeated too often to wait for that.
+        let evens_out_leaders = has(&|operation| moves_leaders(operation) && !is_deployment(operation));
         let moves_leaders = has(&moves_leaders);
         let changes_nodes = has(&|operation| {
             matches!(operation, Operation::StartNodes(_) | Operation::RemoveNodes(_) | Operation::Rescue(_))
@@ -82,7 +84,7 @@ impl Plan {
             (restores || opens_ports, ExecutionStep::AwaitClientsServed),
             // A stopped forest cannot be read, and a restore replaces streams on purpose.
             (!stops && !restores, ExecutionStep::CompareStreams),
-            (moves_leaders, ExecutionStep::EvenOutLeaders { keep_consumer_leaders: !has(&adds_nodes) }),
+            (evens_out_leaders, ExecutionStep::EvenOutLeaders { keep_consumer_leaders: !has(&adds_nodes) }),
             (moves_leaders || changes_nodes || is_repair || removes_tunnel, ExecutionStep::Settle),
             (is_repair || may_interrupt_nimsforest || removes_tunnel, ExecutionStep::PrintRemainingWarnings),
             (changes_nodes || changes_settings || restores, ExecutionStep::RefreshClientContexts),
@@ -137,6 +139,10 @@ pub(super) fn moves_leaders(operation: &Operation) -> bool {
         Operation::Roll(roll) => !roll.restarted.is_empty(),
         _ => adds_nodes(operation),
     }
+}
+
+fn is_deployment(operation: &Operation) -> bool {
+    matches!(operation, Operation::Roll(roll) if matches!(roll.change, NodeChange::EngineFiles(_)))
 }
 
 fn adds_nodes(operation: &Operation) -> bool {

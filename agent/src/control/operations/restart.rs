@@ -194,7 +194,10 @@ impl ControlOperation {
             let has_role = !must_be_active || report.role == NimsforestRole::Active;
             let is_healthy = is_restarted && has_role && is_engine_healthy(&report);
             healthy_since = if is_healthy { Some((pid, since)) } else { None };
-            if is_healthy && since.elapsed() >= stabilization_delay {
+            // A held NimsForest starts no application, and an operational one has finished that.
+            let has_started = report.role == NimsforestRole::Standby
+                || report.nimsforest_start.as_ref().is_some_and(|start| start.error.is_none());
+            if is_healthy && (has_started || since.elapsed() >= stabilization_delay) {
                 self.move_leadership_to_newest().await;
                 return Ok(report);
             }

@@ -20,7 +20,7 @@ use super::tree::{Attempt, Leaf, Pace, RESCAN_INTERVAL, Tree};
 use super::{NOTICE_PREFIX, QUEUED_PREFIX, history, parked, relayed_work};
 use crate::nimsforest::internals::completion::{CompletionTracker, WorkStatus};
 use crate::nimsforest::internals::trail::{Trail, Verdict};
-use crate::nimsforest::internals::wiring::Reach;
+use crate::nimsforest::internals::wiring::{MAX_BATCH_SIZE, Reach};
 use crate::nimsforest::internals::{self, ConnectionLost, Sampler};
 use crate::node::nimsforest::event_life::{Ending, EventFailure};
 use crate::node::nimsforest::ledger::EventId;
@@ -44,7 +44,7 @@ pub(super) struct RunningTree<'a> {
     pub(super) filter: String,
     /// The subject on which it takes events.
     pub(super) inbox: String,
-    /// The subscription to the notices of its new events, from the first read on.
+    /// The subscription to the notices of its new events. It has none while it works off a backlog.
     pub(super) notices: Mutex<Option<Subscriber>>,
 }
 
@@ -59,23 +59,29 @@ impl Tree for RunningTree<'_> {
 
     async fn read(&self, first_seq: u64, limit: usize) -> anyhow::Result<Vec<StoredEvent>> {
         let mut notices = self.notices.lock().await;
-        match &mut *notices {
+        if let Some(notices) = &mut *notices {
             // The read covers every event that has been announced so far.
-            Some(notices) => while notices.next().now_or_never().flatten().is_some() {},
-            None => {
-                *notices = Some(
-                    self.process.nats.client().subscribe(format!("{NOTICE_PREFIX}{}", self.filter)).await?,
-                );
-            }
+            while notices.next().now_or_never().flatten().is_some() {}
         }
-        Ok(self.store().read(&format!("{QUEUED_PREFIX}{}", self.filter), first_seq, limit).await?)
+        let events = self.store().read(&format!("{QUEUED_PREFIX}{}", self.filter), first_seq, limit).await?;
+        if events.len() == MAX_BATCH_SIZE {
+            *notices = None;
+        }
+        Ok(events)
     }
 
     async fn wait_for_event(&self) {
         let mut notices = self.notices.lock().await;
-        if let Some(subscriber) = &mut *notices
-            && let Ok(None) = timeout(RESCAN_INTERVAL, subscriber.next()).await
-        {
+        let Some(subscriber) = &mut *notices else {
+            // The caller reads again, and so finds the events that have arrived before the subscription.
+            *notices =
+                self.process.nats.client().subscribe(format!("{NOTICE_PREFIX}{}", self.filter)).await.ok();
+            if notices.is_none() {
+                Poller::without_timeout(RETRY_INTERVAL).pause().await;
+            }
+            return;
+        };
+        if let Ok(None) = timeout(RESCAN_INTERVAL, subscriber.next()).await {
             *notices = None;
         }
     }

@@ -32,9 +32,9 @@ pub(super) const NIMSFOREST_TIMEOUT: Duration = Duration::from_secs(7);
 const ADMISSION_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of requests that are admitted at a time, which bounds their memory. The others wait on their nodes.
 const MAX_ADMITTED_REQUESTS: usize = 64;
-/// Time after which an unused connection to NimsForest is closed. NimsForest does that after 30 s, and a request that is
-/// sent at that moment would fail.
-const IDLE_CONNECTION_TTL: Duration = Duration::from_secs(10);
+/// Time after which an unused connection to NimsForest is closed. Each has a goroutine there, which makes every
+/// [sample](crate::nimsforest::internals::Sample) take longer.
+const IDLE_CONNECTION_TTL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -131,10 +131,7 @@ impl ReconcileStep for PrivatePortReconcileStep {
             (port, desired) => port.is_none() && desired.is_none(),
         };
         if !is_in_effect {
-            return Ok(ReconcileStepSyncStatus::Drifted(fault(
-                "its settings are not in effect yet".to_owned(),
-            )))
-            .into();
+            return Ok(ReconcileStepSyncStatus::Drifted(fault("its settings are not in effect yet"))).into();
         }
 
         match desired.map(|desired| desired.result).transpose() {

@@ -31,7 +31,8 @@ pub struct EngineProperties {
     pub has_fixed_client_port: bool,
     /// The subjects on which the agents coordinate, and that no external client may use.
     pub internal_subjects: &'static [&'static str],
-    /// Time for which a restarted engine must stay healthy before the restart counts as successful.
+    /// Time for which a restarted engine must stay healthy before the restart counts as successful, unless it shows that its
+    /// start has ended.
     pub stabilization_delay: Duration,
     /// The streams that only the node that runs the engine may move or scale, because it must stop the engine to do so.
     pub self_managed_streams: &'static [&'static str],

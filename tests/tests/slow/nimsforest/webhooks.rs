@@ -24,6 +24,8 @@ const MORE_SOURCES: &str = "sources:
 ";
 /// The subject of a stored request for `audit` that takes its whole quota.
 const FULL_QUOTA_SUBJECT: &str = "_FOREST_AGENT.webhook.stored.6175646974.waiting.-.65535";
+/// The subject of a refused request for `shop` that takes more than the room for those.
+const JUNK_SUBJECT: &str = "_FOREST_AGENT.webhook.stored.73686f70.refused.401.65535";
 /// The number of the payment that the source `branch` refuses at first.
 const BRANCH_PAYMENT: u64 = 7;
 
@@ -36,6 +38,7 @@ fn webhooks_are_relayed_unchanged_and_stored_while_the_active_node_has_no_power(
 
     header_that_is_not_ascii_arrives(&forest, survivors[0]);
     leader_of_the_stream_leaves_the_active_node(&forest, active);
+    junk_is_dropped_only_after_its_source_has_accepted_a_request(&forest, active);
     request_that_the_active_node_cannot_read_is_set_aside(&forest, active);
     only_webhooks_in_flight_fail_when_the_power_does(&mut forest, active, &survivors);
     webhook_that_keeps_getting_a_server_error_is_parked(&forest, &survivors);
@@ -138,6 +141,19 @@ fn leader_of_the_stream_leaves_the_active_node(forest: &NimsforestFixture, activ
     });
 }
 
+fn junk_is_dropped_only_after_its_source_has_accepted_a_request(forest: &NimsforestFixture, active: usize) {
+    let node = &forest.nodes[active - 1];
+    forest.client(active).run(async |js| publish_with_retry(&js, JUNK_SUBJECT, "junk").await);
+    wait_for_warning(node, "nimsforest_webhooks_refused", "1 for shop (refused with status 401)");
+    wait_until_stored(forest, active, &json!([["shop", "refused"]]));
+
+    assert_eq!(post(forest, active, Webhook::payment(2)), 200);
+
+    wait_until_stored(forest, active, &json!([]));
+    let is_counted = |health: &Value| health.to_string().contains("\"dropped_webhooks\":1");
+    wait_for_value("the drop is counted", || node.health(), is_counted);
+}
+
 fn request_that_the_active_node_cannot_read_is_set_aside(forest: &NimsforestFixture, n: usize) {
     forest.client(n).run(async |js| publish_with_retry(&js, FULL_QUOTA_SUBJECT, "sealed to others").await);
 
@@ -192,17 +208,20 @@ fn only_webhooks_in_flight_fail_when_the_power_does(
 fn webhook_that_keeps_getting_a_server_error_is_parked(forest: &NimsforestFixture, survivors: &[usize]) {
     let active = wait_for_successor(forest, survivors);
 
+    // One has been stored during the failover, and this one is stored because NimsForest fails on it.
+    assert_eq!(post(forest, active, Webhook::new("/broken", "{}")), 202);
+
     wait_for_warning(
         &forest.nodes[active - 1],
         "nimsforest_webhooks_refused",
-        "1 for broken (refused with status 500)",
+        "2 for broken (refused with status 500)",
     );
 
     assert_eq!(
         run_command(forest, active, &["list", "--source", "broken"]).1["events"][0]["cause"],
         "server_errors"
     );
-    assert_eq!(run_command(forest, active, &["discard", "--source", "broken"]).1["count"], 1);
+    assert_eq!(run_command(forest, active, &["discard", "--source", "broken"]).1["count"], 2);
 }
 
 fn refused_webhook_is_delivered_after_its_secret_is_corrected(

@@ -58,7 +58,7 @@ impl RunningShop {
         let services =
             ChatServices::start_as_proxy(forest.network.listen(1, (Ipv4Addr::LOCALHOST, PROXY_PORT)));
         let mut variables = json!({
-            "FOREST_CONFIG": write_files(&forest, copies)?, "ANTHROPIC_API_KEY": API_KEY, "TMPDIR": forest.dir.path(),
+            "FOREST_CONFIG": write_files(&forest, copies)?, "ANTHROPIC_API_KEY": API_KEY,
             "HTTPS_PROXY": format!("http://127.0.0.1:{PROXY_PORT}"), "SSL_CERT_FILE": services.front.ca_file,
         });
         for (name, value) in shop::VARIABLES {
@@ -74,6 +74,7 @@ impl RunningShop {
         for (name, value) in variables.as_object().into_iter().flatten() {
             command.env(name, value.as_str().unwrap_or_default());
         }
+        command.env("TMPDIR", forest.dir.path());
         command.arg("standalone").current_dir(forest.dir.path()).stdout(log.try_clone()?).stderr(log);
         let alone = Some(forest.network.in_namespace(1, || command.spawn())?);
         let shop = Self { client: forest.client(1), alone, services, forest };

@@ -1,6 +1,6 @@
 //! Checks whether this node could follow a server configuration. morpheus asks every node before a rollout.
 
-use forest_core::spec::server_config::{CheckOptionsOutput, ConfiguredServer, ServerConfig};
+use forest_core::spec::server_config::{CheckOptionsOutput, ServerConfig};
 
 use super::{CommandResult, try_block_on};
 use crate::config::AgentSettings;
@@ -15,12 +15,7 @@ pub(super) fn perform(settings: &AgentSettings, config: &ServerConfig) -> Comman
 
     let engine = configured_engine(settings);
     if engine.properties().reads_generated_config {
-        let binary = &settings.engine.binary;
-        try_block_on(futures::future::try_join3(
-            nats_server::check_options(&options, binary, ConfiguredServer::Engine),
-            nats_server::check_options(&options, binary, ConfiguredServer::Ingress),
-            nats_server::check_options(&options, binary, ConfiguredServer::Witness),
-        ))?;
+        try_block_on(nats_server::check_options(&options, &settings.engine.binary))?;
     }
 
     let store =

@@ -15,13 +15,15 @@ const MAX_JUMP_DEPTH: usize = 16;
 
 /// The first packet of a TCP connection from another machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SimulatedPacket {
+pub struct SimulatedPacket<'a> {
     /// The destination port of the simulated packet.
     pub port: u16,
     /// Whether the simulated packet is IPv6.
     pub v6: bool,
     /// The simulated packet's source address, or `None` if it is unknown.
     pub from: Option<IpAddr>,
+    /// The name of the interface on which it arrives, or `None` if that is unknown.
+    pub interface: Option<&'a str>,
 }
 
 /// The set of possible firewall verdicts for a packet. More than one flag is set if the outcome is uncertain.
@@ -129,7 +131,7 @@ impl<'a> NftRuleset<'a> {
         &self.input_chains
     }
 
-    pub fn evaluate(&self, chain: &NftBaseChain<'a>, packet: &SimulatedPacket) -> PossibleFirewallVerdicts {
+    pub fn evaluate(&self, chain: &NftBaseChain<'a>, packet: &SimulatedPacket<'_>) -> PossibleFirewallVerdicts {
         let applies = match chain.family {
             "inet" => true,
             "ip" => !packet.v6,
@@ -154,7 +156,7 @@ struct TableTraversal<'a> {
     ruleset: &'a NftRuleset<'a>,
     family: &'a str,
     table: &'a str,
-    packet: &'a SimulatedPacket,
+    packet: &'a SimulatedPacket<'a>,
 }
 
 impl<'a> TableTraversal<'a> {
@@ -192,17 +194,13 @@ impl<'a> TableTraversal<'a> {
                 {
                     Some(false)
                 }
+                // These match only ICMP, and IPv6 packets with a routing header.
+                "xt" if matches!(inner["name"].as_str(), Some("icmp" | "icmp6" | "rt")) => Some(false),
                 "accept" => return verdict_if(matched, PossibleFirewallVerdicts::ACCEPTED),
                 "drop" | "reject" => return verdict_if(matched, PossibleFirewallVerdicts::DROPPED),
                 "return" => return verdict_if(matched, PossibleFirewallVerdicts::RETURNED),
                 "jump" => return verdict_if(matched, jump()),
-                "goto" => {
-                    let result = jump();
-                    return verdict_if(
-                        matched,
-                        PossibleFirewallVerdicts { passed: false, returned: result.passed, ..result },
-                    );
-                }
+                "goto" => return verdict_if(matched, self.go_to(inner, depth)),
                 "vmap" => {
                     return verdict_if(matched, self.evaluate_verdict_map(inner, depth));
                 }
@@ -218,6 +216,12 @@ impl<'a> TableTraversal<'a> {
         PossibleFirewallVerdicts::PASSED
     }
 
+    /// Evaluates a `goto`, after whose chain the packet does not come back.
+    fn go_to(&self, goto: &'a Value, depth: usize) -> PossibleFirewallVerdicts {
+        let result = self.evaluate_chain(goto["target"].as_str().unwrap_or_default(), depth + 1);
+        PossibleFirewallVerdicts { passed: false, returned: result.passed, ..result }
+    }
+
     /// Evaluates an nftables verdict map for a simulated packet.
     fn evaluate_verdict_map(&self, map: &'a Value, depth: usize) -> PossibleFirewallVerdicts {
         let Some(pairs) = map["data"]["set"].as_array() else { return PossibleFirewallVerdicts::UNKNOWN };
@@ -231,6 +235,7 @@ impl<'a> TableTraversal<'a> {
                 Some(("jump", inner)) => {
                     self.evaluate_chain(inner["target"].as_str().unwrap_or_default(), depth + 1)
                 }
+                Some(("goto", inner)) => self.go_to(inner, depth),
                 _ => PossibleFirewallVerdicts::UNKNOWN,
             };
             let matched = self.equals(&map["key"], value);
@@ -258,8 +263,7 @@ impl<'a> TableTraversal<'a> {
 
         if let Some(key) = left["meta"]["key"].as_str() {
             return match key {
-                // The packet comes from another machine, so the interface is unknown but is not loopback.
-                "iif" | "iifname" => any_matches(&|value| if value == "lo" { Some(false) } else { None }),
+                "iif" | "iifname" => any_matches(&|value| matches_interface(value, self.packet.interface)),
                 "l4proto" => any_matches(&|value| Some(value == "tcp" || *value == 6)),
                 "nfproto" => text(if self.packet.v6 { "ipv6" } else { "ipv4" }),
                 _ => None,
@@ -268,6 +272,10 @@ impl<'a> TableTraversal<'a> {
 
         if left["ct"]["key"] == "state" {
             return text("new");
+        }
+        // A translated packet goes to a container or to another port.
+        if left["ct"]["key"] == "status" {
+            return any_matches(&|value| (value == "dnat" || value == "snat").then_some(false));
         }
 
         let field = left["payload"]["field"].as_str().unwrap_or_default();
@@ -319,7 +327,7 @@ pub(super) fn kind_and_content(value: &Value) -> Option<(&str, &Value)> {
 }
 
 /// Returns whether `expression` reads the header of a protocol that `packet` does not use.
-fn lacks_header(packet: &SimulatedPacket, expression: &Value) -> bool {
+fn lacks_header(packet: &SimulatedPacket<'_>, expression: &Value) -> bool {
     match expression["payload"]["protocol"].as_str() {
         Some("ip") => packet.v6,
         Some("ip6") => !packet.v6,
@@ -338,6 +346,16 @@ fn verdict_if(matched: MatchResult, result: PossibleFirewallVerdicts) -> Possibl
 
 fn is_condition(statement: &Value) -> bool {
     ["match", "xt", "limit", "vmap"].iter().any(|kind| statement.get(kind).is_some())
+}
+
+fn matches_interface(value: &Value, interface: Option<&str>) -> MatchResult {
+    let pattern = value.as_str()?;
+    match (interface, pattern.strip_suffix('*')) {
+        // The packet comes from another machine.
+        _ if pattern == "lo" => Some(false),
+        (interface, Some(prefix)) => Some(interface?.starts_with(prefix)),
+        (interface, None) => Some(interface? == pattern),
+    }
 }
 
 fn matches_port(value: &Value, expected: u16) -> MatchResult {

@@ -8,6 +8,7 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use parking_lot::Mutex;
 
+use super::conflicts::{OtherRules, PeerPath};
 use super::policy::FirewallPolicy;
 use super::table::{self, NftTable, TABLE_FAMILY};
 use super::tools::FirewallSystemOperations;
@@ -214,24 +215,14 @@ impl NftablesAndUfwRuleManager {
         Ok(self.read_table().await?.is_some() || !self.read_ufw()?.rules.managed.is_empty())
     }
 
-    /// Checks that no third-party nftables chain drops traffic which `policy` allows.
+    /// Finds out whether a third-party nftables chain drops traffic which `policy` allows.
     ///
     /// # Errors
-    /// Fails with `firewall_blocked_by_other` and the name of the chain if one does. Also fails if the rule set cannot
-    /// be listed or parsed.
-    pub async fn check_conflicts(
-        &self,
-        policy: &FirewallPolicy,
-        own_ip: Option<IpAddr>,
-    ) -> Result<(), Fault> {
+    /// Fails if the rule set cannot be listed or parsed.
+    pub async fn judge_other_rules(&self, policy: &FirewallPolicy, path: &PeerPath) -> Result<OtherRules, Fault> {
         // `-s` omits counters, and `-t` omits the elements of sets, which can be large in third-party tables.
         let listing = self.tools.run("nft", &["-j", "-s", "-t", "list", "ruleset"], String::new()).await?;
-        let conflict = conflicts::find_blocking_chain(&listing, &self.tag, policy, own_ip);
-        let Some(conflict) = conflict.map_err(|err| parse_fault(&err))? else { return Ok(()) };
-        let ports: Vec<_> = conflict.ports.iter().map(ToString::to_string).collect();
-        let message =
-            format!("third-party {} drops inbound traffic to TCP {}", conflict.description, ports.join(", "));
-        Err(Fault::new(Reason::FirewallBlockedByOther, message))
+        conflicts::judge(&listing, &self.tag, policy, path).map_err(|err| parse_fault(&err))
     }
 
     async fn read_table(&self) -> Result<Option<NftTable>, Fault> {

@@ -123,7 +123,7 @@ impl NftTable {
     pub fn filters_restricted_ports(&self, policy: &FirewallPolicy) -> bool {
         let ruleset = NftRuleset::from_objects(&self.objects);
         let is_filtered = |port: &u16| {
-            let packet = SimulatedPacket { port: *port, v6: true, from: None };
+            let packet = SimulatedPacket { port: *port, v6: true, from: None, interface: None };
             ruleset.input_chains().iter().any(|chain| ruleset.evaluate(chain, &packet).dropped)
         };
         let restricted = policy.rules.iter().filter(|rule| rule.sources != PortAllowedSources::Any);

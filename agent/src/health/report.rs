@@ -107,6 +107,7 @@ pub fn build_report(
         boot: node_status.boot.clone(),
         certificate: node_status.network.certificate.clone(),
         remote_client_port: if client_listen.ip().is_loopback() { None } else { Some(client_listen.port()) },
+        unknown_firewall: node_status.network.unknown_firewall.clone(),
         local_users: node_status.network.local_users.clone(),
         ingress: node_status.network.ingress_endpoint.clone(),
         private_port: node_status.network.private_port.clone(),
@@ -185,6 +186,7 @@ fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.engine.version = None;
     // The digest of a published binary identifies its version.
     report.binaries = RunningBinaries::default();
+    report.unknown_firewall = None;
     report.local_users = None;
     report.private_port = None;
     report.users_with_denied_inbox.clear();

@@ -23,6 +23,8 @@ pub struct ObservedNetwork {
     /// Number of the agent's firewall rules that are installed. It is `None` if none are desired or they could not be
     /// read.
     pub firewall_rules: Option<u64>,
+    /// Names the third-party rules whose effect on the forest's traffic is unknown, if there are any.
+    pub unknown_firewall: Option<String>,
     /// The limit on local users that the firewall enforces.
     pub local_users: Option<LocalUsersReport>,
     /// The reason why no server may start: the firewall is managed, but does not filter the forest's ports.

@@ -140,6 +140,7 @@ pub enum ObservedStateUpdate {
     StandbyBinary(FileIdentity),
     /// Number of the agent's firewall rules that are installed.
     FirewallRules(Option<u64>),
+    UnknownFirewall(Option<String>),
     /// The limit on local users that the firewall enforces.
     LocalUsers(Option<LocalUsersReport>),
     /// The reason why no server may start, or `None` if the forest's ports are filtered or the firewall is not managed.
@@ -279,6 +280,7 @@ impl ObservedNodeState {
             }
             ObservedStateUpdate::LocalUsers(report) => self.network.local_users = report,
             ObservedStateUpdate::FirewallRules(count) => self.network.firewall_rules = count,
+            ObservedStateUpdate::UnknownFirewall(rules) => self.network.unknown_firewall = rules,
             ObservedStateUpdate::FirewallStartBlocker(fault) => self.network.firewall_start_blocker = fault,
             ObservedStateUpdate::Tunnel(tunnel) => self.network.tunnel = tunnel,
             ObservedStateUpdate::Ingress(ingress) => self.network.ingress_endpoint = ingress,

@@ -255,7 +255,9 @@ async fn check_roll(
             }
             NodeChange::ServerConfig { .. } => {
                 let desired = target.next_server_config_of(node);
-                let output = executor.forest.call(node, rpc::CheckOptions(desired.clone()), progress).await?;
+                // A leaf node remote may name an account.
+                let request = rpc::CheckOptions(desired.clone().with_accounts_of(&target.spec));
+                let output = executor.forest.call(node, request, progress).await?;
                 if let Some(streams) = streams {
                     limits::check_node(
                         &target.server_config_of(node),

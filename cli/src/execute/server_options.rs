@@ -1,27 +1,23 @@
 //! Builds the server configuration that a spec asks for, and makes the checks that need no node.
 
 use std::collections::BTreeMap;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
 
 use forest_basics::binary::EngineKind;
 use forest_basics::platform;
 use forest_basics::reason::Reason;
+use forest_core::server_trial::{ServerTrialError, try_options};
 use forest_core::signed_document::ForestDocument;
 use forest_core::spec::ForestSpec;
-use forest_core::spec::server_config::{
-    ConfiguredServer, InvalidServerOptions, ServerConfig, describe_rejection,
-};
-use tokio::process::Command;
+use forest_core::spec::server_config::{InvalidServerOptions, ServerConfig};
 
 use crate::config::UploadGuard;
 use crate::error::CliError;
 
 /// Names the check that waits for the confirmation because a server's error can quote a part of a secret.
 pub(crate) const OPTIONS_WITH_SECRETS: &str = "the server options, because they refer to variables";
-/// Timeout of `nats-server -t`, which takes milliseconds on a healthy machine.
-const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the configuration of `spec`. A secret comes from the forest's `document`, which a new forest does not have,
 /// or else from the caller's environment, through `guard`.
@@ -111,28 +107,14 @@ pub(crate) async fn validate_locally(
     }
 
     let options = config.resolve().map_err(|err| invalid_options_error(&err))?;
-    let io_error = |err| CliError::local_io("write a file in", &std::env::temp_dir(), &err);
-    let file = tempfile::NamedTempFile::with_suffix(".conf").map_err(io_error)?;
-    for server in [ConfiguredServer::Engine, ConfiguredServer::Ingress] {
-        let text = options.for_server(server).to_config_file();
-        std::fs::write(file.path(), &text).map_err(io_error)?;
-
-        let mut command = Command::new(binary);
-        command.args(["-t", "-c"]).arg(file.path()).env_clear().stdin(Stdio::null()).kill_on_drop(true);
-        let Ok(Ok(output)) = tokio::time::timeout(CONFIG_CHECK_TIMEOUT, command.output()).await else {
-            return Ok(LocalValidation::Unavailable);
-        };
-        if !output.status.success() {
-            let errors = String::from_utf8_lossy(&output.stderr);
-            let Some(errors) = errors.strip_prefix("nats-server: ") else {
-                return Ok(LocalValidation::Unavailable);
-            };
-            let cause = describe_rejection(errors, &text, config.secrets.values());
-            let message = format!("nats-server rejects the server options: {cause}; nothing was changed");
-            return Err(CliError::new(Reason::ServerOptions, message));
-        }
+    let scratch = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+    let scratch = scratch.map_err(|err| CliError::local_io("create a directory in", &std::env::temp_dir(), &err))?;
+    let secrets = Vec::from_iter(config.secrets.values().cloned());
+    match try_options(binary, &options, &secrets, scratch.path()).await {
+        Ok(()) => Ok(LocalValidation::Passed),
+        Err(ServerTrialError::Unavailable(_)) => Ok(LocalValidation::Unavailable),
+        Err(rejection) => Err(CliError::new(Reason::ServerOptions, format!("{rejection}; nothing was changed"))),
     }
-    Ok(LocalValidation::Passed)
 }
 
 #[cfg(test)]

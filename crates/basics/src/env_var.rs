@@ -9,6 +9,8 @@ const RESERVED_NAMES: [&str; 5] =
 const RESERVED_PREFIX: &str = "FOREST_AGENT_";
 /// The quotes that may enclose a value in an env file.
 const QUOTES: [char; 2] = ['"', '\''];
+/// Maximum size of `NAME=value` that Linux passes to a program (`MAX_ARG_STRLEN` in execve(2), less the terminator).
+pub const MAX_VARIABLE_BYTES: usize = (128 << 10) - 1;
 
 /// Returns why the environment variable `name` is not allowed, as a phrase that follows the name, or `None` if it is
 /// allowed. Callers must not print an invalid name, because it may be a misplaced secret value.
@@ -64,13 +66,15 @@ impl<'a> EnvFileLine<'a> {
             Some((quote, inner)) if inner.contains(quote) => {
                 Some("has its own kind of quote inside the quotes")
             }
+            Some(('"', inner)) => find_expansion(inner),
             Some(_) => None,
             None if has_comment => Some("is followed by a comment, which some programs drop and others keep"),
             None if written.starts_with(QUOTES) => {
                 Some("starts with a quote, but its line does not end with one")
             }
             None if written.starts_with(['“', '„', '‘']) => Some("starts with a typographic quote"),
-            None => find_stray_character(written),
+            None if written == "~" || written.starts_with("~/") => Some("starts with a ~, which a shell expands"),
+            None => find_stray_character(written).or_else(|| find_expansion(written)),
         }
     }
 
@@ -79,6 +83,20 @@ impl<'a> EnvFileLine<'a> {
         QUOTES
             .into_iter()
             .find_map(|quote| Some((quote, self.written.strip_prefix(quote)?.strip_suffix(quote)?)))
+    }
+}
+
+/// Says what a shell would replace in `text` outside single quotes, as a phrase that follows the name.
+fn find_expansion(text: &str) -> Option<&'static str> {
+    let starts_parameter = |c: char| c.is_ascii_alphanumeric() || "_{(['\"$?!#@*-".contains(c);
+    if text.contains("$(") || text.contains('`') {
+        Some("contains a command, which a shell would run")
+    } else if text.match_indices('$').any(|(index, _)| text[index + 1..].starts_with(starts_parameter)) {
+        Some("contains a $, at which a shell would insert a variable")
+    } else if text.contains('\\') {
+        Some("contains a backslash, which some programs take for an escape")
+    } else {
+        None
     }
 }
 

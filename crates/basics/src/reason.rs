@@ -202,7 +202,7 @@ reasons_with_those_of_commands! {
     EngineListen = "engine_listen",
         "set `listen` in agent.yaml to addresses of this machine and ports that this user may bind";
     /// The engine rejected its configuration.
-    EngineConfigRefused = "engine_config_refused", "check the output of `nats-server -t`";
+    EngineConfigRefused = "engine_config_refused", "correct the option that the message names, under `server` in the spec or in agent.yaml";
     /// The options under `server` are invalid, or a secret that they refer to is not set.
     ServerOptions = "server_options", "correct `server` in the spec or in agent.yaml, or set the secret";
     /// The store is encrypted, and could not be read with the configured key and cipher. Or agent.yaml adds a key to

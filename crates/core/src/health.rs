@@ -160,6 +160,10 @@ pub struct HealthReport {
     pub certificate: Option<CertificateReport>,
     /// The port of `listen.client`, or `null` if that is a loopback address, which other machines cannot reach.
     pub remote_client_port: Option<u16>,
+    /// Names the third-party firewall rules that may or may not drop the forest's traffic. It is absent if there are none,
+    /// and for untrusted callers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unknown_firewall: Option<String>,
     /// The limit on local users that the firewall enforces. `null` if it enforces none, and for untrusted callers.
     pub local_users: Option<LocalUsersReport>,
     /// The ingress server for external clients, or `null` if there is none.

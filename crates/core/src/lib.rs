@@ -38,6 +38,8 @@ pub mod operation_lock;
 pub mod output;
 pub mod registry;
 pub mod rpc;
+#[cfg(feature = "async")]
+pub mod server_trial;
 pub mod signed_document;
 pub mod spec;
 pub mod status_page;

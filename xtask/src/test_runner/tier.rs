@@ -94,7 +94,7 @@ impl TestTier {
         if self.suites().contains(&TestSuite::Slow) {
             packages.extend(WEBDAV_SERVER_PACKAGES);
             packages.extend(REAL_CLIENT_PACKAGES);
-            packages.push("unbound");
+            packages.extend(["dbus", "firewalld", "unbound"]);
         }
         packages
     }

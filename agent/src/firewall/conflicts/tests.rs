@@ -44,11 +44,27 @@ fn blocked_ports(objects: &[Value], peers: &[(&str, &str)]) -> Vec<u16> {
 }
 
 fn blocked_ports_with(objects: &[Value], policy: &FirewallPolicy) -> Vec<u16> {
-    let listing = json!({"nftables": objects}).to_string();
-    let own_ip = Some("fd00::1".parse().unwrap());
-    let blocking_chain = find_blocking_chain(&listing, "forest_agent_ab", policy, own_ip).unwrap();
-    blocking_chain.map(|chain| chain.ports.into_iter().collect()).unwrap_or_default()
+    let OtherRules::Block(fault) = judge_listing(&json!({"nftables": objects}).to_string(), policy, None) else {
+        return Vec::new();
+    };
+    let (_, ports) = fault.message.split_once("TCP ").unwrap();
+    ports.split(", ").map(|port| port.parse().unwrap()).collect()
 }
+
+fn judge_listing(listing: &str, policy: &FirewallPolicy, interface: Option<&str>) -> OtherRules {
+    let path = PeerPath { own_ip: Some("fd00::1".parse().unwrap()), interface: interface.map(str::to_owned) };
+    judge(listing, "forest_agent_ab", policy, &path).unwrap()
+}
+
+fn policy_with_peers() -> FirewallPolicy {
+    FirewallPolicy::for_node(&settings(""), Some(&registry(&PEERS)), None)
+}
+
+/// The output of `nft -j -s -t list ruleset` with these programs on Debian 12. firewalld has `eth0` in the zone `work` and
+/// `docker0` in `trusted`, and ufw allows only ssh.
+const FIREWALLD: &str = include_str!("recorded/firewalld-1.3.3.json");
+const UFW: &str = include_str!("recorded/ufw-0.36.2.json");
+const DOCKER: &str = include_str!("recorded/docker-20.10.24.json");
 
 const NO_PORTS: [u16; 0] = [];
 const ALL_PORTS: [u16; 4] = [6222, 6223, 8222, 8223];
@@ -109,21 +125,39 @@ fn iptables_rule_with_only_a_conntrack_match_is_not_taken_to_accept_new_connecti
     );
 }
 
-/// Uses the layout of firewalld: an accept policy, a verdict map of connection states, a zone chain and a final reject.
 #[test]
-fn final_nft_reject_rule_blocks_ports_that_the_firewall_zone_chain_does_not_accept() {
-    let state = json!([{"vmap": {"key": {"ct": {"key": "state"}},
-        "data": {"set": [["established", {"accept": null}], ["related", {"accept": null}], ["invalid", {"drop": null}]]}}}]);
+fn firewalld_is_named_with_the_line_that_opens_every_port_in_the_interfaces_zone() {
+    let policy = FirewallPolicy { tunnel_port: Some(6222), ..policy_with_peers() };
+    for (interface, zone) in [("eth0", " --zone=work"), ("eth1", "")] {
+        let OtherRules::Block(fault) = judge_listing(FIREWALLD, &policy, Some(interface)) else { panic!() };
+
+        assert_eq!(fault.message, "firewalld drops inbound traffic to TCP 6222, 6223, 8222");
+        let ports = "--add-port=6222/tcp --add-port=6223/tcp --add-port=8222/tcp --add-port=8223/tcp --add-port=6222/udp";
+        assert!(fault.remedy().contains(&format!("--permanent{zone} {ports} &&")), "{}", fault.remedy());
+    }
+}
+
+#[test]
+fn firewalld_on_an_unknown_interface_is_unknown_and_its_reverse_path_filter_blocks_a_tunnel() {
+    let policy = policy_with_peers();
+    assert_eq!(judge_listing(FIREWALLD, &policy, None), OtherRules::Unknown("firewalld".to_owned()));
+
+    let with_tunnel = FirewallPolicy { tunnel_port: Some(6222), ..policy };
+    let OtherRules::Block(fault) = judge_listing(FIREWALLD, &with_tunnel, Some("docker0")) else { panic!() };
+    assert!(fault.remedy().contains("IPv6_rpfilter=no"), "{fault}");
+}
+
+#[test]
+fn ufw_blocks_the_ports_that_it_does_not_allow_and_docker_blocks_none() {
+    let policy = policy_with_peers();
+    assert!(matches!(judge_listing(UFW, &policy, Some("eth0")), OtherRules::Block(_)));
+    assert_eq!(judge_listing(DOCKER, &policy, Some("eth0")), OtherRules::Admit);
+}
+
+#[test]
+fn packet_that_goes_to_a_chain_does_not_come_back_to_a_later_reject() {
     let zones = json!([{"goto": {"target": "zones"}}]);
-    let reject = json!([{"reject": {"type": "icmpx", "expr": "admin-prohibited"}}]);
-    let mut objects =
-        third_party_table("inet", "accept", &[state, json!([{"jump": {"target": "zones"}}]), reject.clone()]);
-    objects.push(rule("inet", "zones", &json!([dport(&json!(22)), {"accept": null}])));
-    assert_eq!(blocked_ports(&objects, &PEERS), ALL_PORTS);
-    objects.push(rule("inet", "zones", &json!([dport(&json!({"range": [6222, 8223]})), {"accept": null}])));
-    assert_eq!(blocked_ports(&objects, &PEERS), NO_PORTS);
-    // A goto does not return to the calling chain, so the reject is never reached.
-    let mut objects = third_party_table("inet", "accept", &[zones, reject]);
+    let mut objects = third_party_table("inet", "accept", &[zones, json!([{"reject": null}])]);
     objects.push(rule("inet", "zones", &json!([dport(&json!(22)), {"accept": null}])));
     assert_eq!(blocked_ports(&objects, &PEERS), NO_PORTS);
 }

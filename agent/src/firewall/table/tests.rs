@@ -147,7 +147,7 @@ impl<S: Strategy<Value = BTreeSet<u16>> + 'static> ShuffledListStrategy for S {
 fn verdict_for(table: &NftTable, port: u16, from: IpAddr) -> PossibleFirewallVerdicts {
     let ruleset = NftRuleset::from_objects(&table.objects);
     let [input] = ruleset.input_chains() else { panic!("expected exactly one input chain") };
-    ruleset.evaluate(input, &SimulatedPacket { port, v6: from.is_ipv6(), from: Some(from) })
+    ruleset.evaluate(input, &SimulatedPacket { port, v6: from.is_ipv6(), from: Some(from), interface: None })
 }
 
 proptest! {

@@ -3,17 +3,19 @@
 //! While the agent manages the firewall and the forest's ports are not filtered, this step blocks the start of every
 //! server. Running servers are left alone.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_basics::address::NodeAddress;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
+use forest_host::network::netlink;
 use forest_host::service_user::read_passwd;
 
 use super::step::{StepRequest, lock_out_after_apply, lock_out_after_change};
 use crate::config::AgentSettings;
+use crate::firewall::conflicts::{OtherRules, PeerPath};
 use crate::firewall::local_users::{LocalUserPolicy, read_operator_logins};
 use crate::firewall::policy::FirewallPolicy;
 use crate::firewall::sync::NftablesAndUfwRuleManager;
@@ -112,7 +114,7 @@ impl FirewallReconcileStep {
     async fn check_rules(
         &self,
         policy: &FirewallPolicy,
-        own_ip: Option<IpAddr>,
+        own_address: Option<NodeAddress>,
         share: &ObservedShare,
     ) -> ReconcileStepCheckOutcome {
         let comparison = match self.sync.compare(policy).await {
@@ -141,12 +143,17 @@ impl FirewallReconcileStep {
         }
 
         let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
-        let result = match comparison.ufw_fault {
+        let others = match comparison.ufw_fault {
             Some(fault) => Err(fault),
-            None => self.sync.check_conflicts(policy, own_ip).await,
+            None => self.sync.judge_other_rules(policy, &find_peer_path(policy, own_address).await).await,
         };
-        updates.push(start_blocker(None));
-        ReconcileStepCheckOutcome::new(result.map(|()| ReconcileStepSyncStatus::InSync(status)), updates)
+        let (result, unknown) = match others {
+            Ok(OtherRules::Admit) => (Ok(status), None),
+            Ok(OtherRules::Unknown(rules)) => (Ok(format!("{status}; the effect of {rules} is unknown")), Some(rules)),
+            Ok(OtherRules::Block(fault)) | Err(fault) => (Err(fault), None),
+        };
+        updates.extend([start_blocker(None), ObservedStateUpdate::UnknownFirewall(unknown)]);
+        ReconcileStepCheckOutcome::new(result.map(ReconcileStepSyncStatus::InSync), updates)
     }
 
     async fn check_no_rules(&self, cause: &str) -> Result<ReconcileStepSyncStatus, Fault> {
@@ -190,6 +197,19 @@ impl FirewallReconcileStep {
     }
 }
 
+/// Finds the way of the peers' packets to `own_address`. While the tunnel is not in use, it is that address's interface.
+async fn find_peer_path(policy: &FirewallPolicy, own_address: Option<NodeAddress>) -> PeerPath {
+    let find_interface = move || {
+        let network = netlink::query_network([]).ok();
+        Ok(network.zip(own_address).and_then(|(network, address)| network.interface_of(address)))
+    };
+    let interface = match policy.confines_routes {
+        true => None,
+        false => run_blocking(find_interface).await.unwrap_or_default(),
+    };
+    PeerPath { own_ip: own_address.map(NodeAddress::ip), interface }
+}
+
 /// Returns `clients.local_users`, if a pinned key has signed it.
 fn listed_local_users(share: &ObservedShare) -> Option<&Vec<String>> {
     share.admitted().filter(|document| !document.is_open())?.content().spec.clients.local_user_limit()
@@ -204,6 +224,7 @@ fn failed_check(fault: Fault) -> ReconcileStepCheckOutcome {
 fn updates_without_rules(fault: Option<&Fault>) -> Vec<ObservedStateUpdate> {
     vec![
         ObservedStateUpdate::FirewallRules(None),
+        ObservedStateUpdate::UnknownFirewall(None),
         ObservedStateUpdate::LocalUsers(None),
         start_blocker(fault),
     ]
@@ -272,9 +293,8 @@ impl ReconcileStep for FirewallReconcileStep {
         match self.desired_state(&network, &share) {
             DesiredFirewall::Rules(policy) => {
                 self.rules_absent.store(false, Ordering::Relaxed);
-                let own_ip = network.address().map(NodeAddress::ip);
                 match self.add_host_state(*policy, &network, &share).await {
-                    Ok(policy) => self.check_rules(&policy, own_ip, &share).await,
+                    Ok(policy) => self.check_rules(&policy, network.address(), &share).await,
                     Err(fault) => failed_check(fault),
                 }
             }

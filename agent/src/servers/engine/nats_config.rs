@@ -20,7 +20,7 @@ use forest_core::keys::NodeKey;
 use forest_core::nats::account::SYSTEM_ACCOUNT;
 use forest_core::nats::names::NODE_TAG_PREFIX;
 use forest_core::signed_document::ExternalClientSettings;
-use forest_core::spec::server_config::{ResolvedServerOptions, render_entry};
+use forest_core::spec::server_config::{LAME_DUCK_DEFAULTS, ResolvedServerOptions, render_entry};
 use forest_jetstream::api::node_tag;
 use serde_json::{Map, Value};
 
@@ -186,8 +186,9 @@ impl NatsServerConfigInputs<'_> {
             text.value("http", &quote(monitor.to_string().as_bytes()));
             let tag = if accepts_streams { quote(node_tag(self.name).as_bytes()) } else { String::new() };
             text.value("server_tags", &format!("[{tag}]"));
-            text.value("lame_duck_duration", "\"30s\"");
-            text.value("lame_duck_grace_period", "\"3s\"");
+            for (key, value) in LAME_DUCK_DEFAULTS {
+                text.value(key, &quote(value.as_bytes()));
+            }
         }
 
         if matches!(self.role, NatsServerRole::Engine { .. } | NatsServerRole::Witness) {

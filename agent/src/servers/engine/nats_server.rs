@@ -1,7 +1,9 @@
 //! The nats-server engine: its command line, the names of its config files, and config validation.
 
 use std::ffi::OsStr;
+use std::fs::Permissions;
 use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -14,7 +16,7 @@ use forest_basics::reason::Reason;
 use forest_basics::version::NatsVersion;
 use forest_basics::version_command::{VersionCommandError, read_version_line};
 use forest_core::registry::RegisteredNode;
-use forest_core::spec::server_config::{ConfiguredServer, describe_rejection};
+use forest_core::server_trial::{ServerTrialError, try_options};
 use forest_host::service_user::ServiceUser;
 use forest_host::supervisor::{ChildCommand, PreStartHook, RetainedLogLine};
 use tokio::process::Command as Process;
@@ -185,27 +187,17 @@ pub fn supported_version_hook(versions: &BinaryVersionCache) -> PreStartHook {
     PreStartHook::new(move |command| versions.require_supported(&command.binary, &NatsServerEngine).map(drop))
 }
 
-/// Checks `options` with the nats-server `binary` in a temporary file, which only this user can read.
+/// Tries `options` with the nats-server `binary`, in a temporary directory that only this user can read.
 ///
 /// # Errors
-/// Fails like [`check_config`]. The message names the options, and contains no secret.
-pub async fn check_options(
-    options: &NodeServerOptions,
-    binary: &Path,
-    server: ConfiguredServer,
-) -> Result<(), Fault> {
-    let text = options.options.for_server(server).to_config_file();
-    let to_fault = |err: io::Error| {
-        Fault::new(Reason::StateDir, format!("failed to write a temporary file: {}", format_chain(&err)))
-    };
-    let file = tempfile::NamedTempFile::with_suffix(".conf").map_err(to_fault)?;
-    std::fs::write(file.path(), &text).map_err(to_fault)?;
-    check_config(&ChildCommand::new(binary), file.path()).await.map_err(|fault| {
-        if fault.reason != Reason::EngineConfigRefused {
-            return fault;
-        }
-        let cause = describe_rejection(&fault.message, &text, options.secrets.iter());
-        Fault::new(Reason::ServerOptions, format!("nats-server rejects the server options: {cause}"))
+/// Fails if the server rejects them or gives no verdict. The message contains no secret.
+pub async fn check_options(options: &NodeServerOptions, binary: &Path) -> Result<(), Fault> {
+    let scratch = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(|err| {
+        Fault::new(Reason::StateDir, format!("failed to create a temporary directory: {}", format_chain(&err)))
+    })?;
+    try_options(binary, &options.options, &options.secrets, scratch.path()).await.map_err(|err| match err {
+        ServerTrialError::Rejected(_) => Fault::new(Reason::ServerOptions, err.to_string()),
+        ServerTrialError::Unavailable(err) => spawn_fault(binary, &err),
     })
 }
 

@@ -35,7 +35,7 @@ pub fn read_variables(
                 let EnvFileLine { number, name, .. } = line;
                 let message = format!("{}: line {number}: the value of {name} {ambiguity}", path.display());
                 let next =
-                    format!("write {name}='VALUE' with exactly the value, and any comment on its own line");
+                    format!("write {name}='VALUE' with exactly the value in single quotes, and any comment on its own line");
                 return Err(CliError::usage(message).with_next(next));
             }
             guard.check_variable(line.name, line.value())?;
@@ -68,6 +68,13 @@ pub fn read_variables(
             CliError::usage(message).with_next(next)
         })?;
         set(name, value);
+    }
+
+    for (name, value) in &variables {
+        if name.len() + "=".len() + value.expose().len() > env_var::MAX_VARIABLE_BYTES {
+            let message = format!("{name} is too large, because Linux starts no program with a variable of 128 KiB");
+            return Err(CliError::usage(message).with_next("put that text into a file on the nodes, and pass its path"));
+        }
     }
     Ok(variables)
 }
@@ -140,6 +147,14 @@ mod tests {
             "“s3cret”",
             "s3cret\u{200b}",
             "s3cret\rOTHER=1",
+            "https://${HOST}/s3cret",
+            "\"$HOST/s3cret\"",
+            "$(cat s3cret.txt)",
+            "\"`cat s3cret.txt`\"",
+            "$2b$04$s3cret",
+            "~/s3cret",
+            "\"s3cret\\n\"",
+            "s3cret \\",
         ] {
             let error = read_file(&format!("A=1\nSHOP_SECRET={value}\n")).unwrap_err().to_string();
             assert!(
@@ -151,7 +166,7 @@ mod tests {
 
     #[test]
     fn env_file_from_windows_is_read_and_nothing_in_it_is_expanded() {
-        for (written, value) in [("a#b", "a#b"), ("#a", "#a"), ("' a # b'", " a # b"), ("\"$A\\n\"", "$A\\n")]
+        for (written, value) in [("a#b", "a#b"), ("#a", "#a"), ("' a # b'", " a # b"), ("'$A\\n'", "$A\\n"), ("a&b~$", "a&b~$")]
         {
             let variables = read_file(&format!("\u{feff}KEY={written}\r\n")).unwrap();
             assert_eq!(variables, [("KEY".to_owned(), value.into())]);
@@ -161,6 +176,14 @@ mod tests {
     #[test]
     fn comment_does_not_hide_the_variables_after_a_carriage_return() {
         assert!(read_file("# shop\rKEY=1\r").unwrap_err().message.contains("carriage return"));
+    }
+
+    #[test]
+    fn variable_that_linux_cannot_pass_on_is_refused() {
+        let read = |bytes: usize| read_file(&format!("KEY={}", "x".repeat(bytes - "KEY=".len())));
+
+        assert!(read(env_var::MAX_VARIABLE_BYTES).is_ok());
+        assert!(read(env_var::MAX_VARIABLE_BYTES + 1).unwrap_err().message.contains("128 KiB"));
     }
 
     #[test]

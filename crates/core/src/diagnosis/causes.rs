@@ -2,6 +2,7 @@
 //! that is one problem.
 
 use forest_basics::reason::{HealthStatus, Reason};
+use forest_basics::sanitize;
 
 use super::certificates::ACME_REASONS;
 use super::problem::add_names;
@@ -103,7 +104,23 @@ pub(super) fn group(state: &ForestState<'_>, mut found: Vec<Problem>) -> Vec<Pro
             causes.push(problem);
         }
     }
+
+    for link in causes.iter_mut().filter(|cause| depth(cause) == Depth::LostLink) {
+        name_unknown_firewalls(state, link);
+    }
     causes
+}
+
+/// Adds the firewalls that may be the cause of a lost `link` to its message.
+fn name_unknown_firewalls(state: &ForestState<'_>, link: &mut Problem) {
+    for report in state.reports() {
+        let node = report.node_id.as_str();
+        if let Some(rules) = &report.unknown_firewall
+            && link.suspects.iter().any(|suspect| suspect == node)
+        {
+            link.message += &format!("; it is unknown whether {} on {node} admits its peers", sanitize::line(rules));
+        }
+    }
 }
 
 fn is_same_cause(first: &Problem, second: &Problem) -> bool {

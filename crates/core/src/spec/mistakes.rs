@@ -1,13 +1,18 @@
 //! Values that nats-server accepts, but that cannot do what their author wants, such as a filter that matches nothing.
 //! Unlike a [pitfall](super::DeclaredStream::pitfalls), each is hardly ever intended.
 
+mod overridden_limits;
+mod placeholders;
+
 use serde_json::Value;
 
+use self::placeholders::{has_placeholder, has_placeholder_besides_mappings};
 use super::accounts::SHARING_KINDS;
 use super::{DeclaredStream, FieldValues, ForestSpec, StreamKind, UserSpec, account_key};
 use crate::nats::names::{InboxPrefix, NatsUserName};
 use crate::nats::subjects::{subject_covers, subjects_overlap};
 
+const UNFILLED: &str = "has a placeholder that nothing fills in; write the value, or let a template tool write the spec";
 /// A `max_bytes` below this number of bytes has probably lost its unit.
 const MIN_USEFUL_BYTES: u64 = 1024;
 
@@ -29,6 +34,7 @@ impl ForestSpec {
             mistakes.check_stream(stream);
             mistakes.check_replicas(stream, self.node_count());
             mistakes.check_origins(stream, self);
+            mistakes.0.extend(overridden_limits::find(stream, self));
         }
 
         for (account_name, account) in self.all_accounts() {
@@ -53,6 +59,11 @@ impl ForestSpec {
                 account.exports.iter().flat_map(|export| SHARING_KINDS.map(|kind| export.get(kind)));
             for subject in exported.flatten().filter_map(Value::as_str) {
                 mistakes.check_spelling(&account_key(account_name, "exports"), subject);
+            }
+            for import in &account.imports {
+                for key in ["prefix", "to"] {
+                    mistakes.check_destination(&account_key(account_name, "imports"), import.get(key));
+                }
             }
         }
         mistakes.0
@@ -81,7 +92,9 @@ impl Mistakes {
     fn check_spelling(&mut self, key: &str, subject: &str) -> bool {
         let has_partial_wildcard =
             subject.split('.').any(|token| token.len() > 1 && token.contains(['*', '>']));
-        let problem = if subject.contains(',') {
+        let problem = if has_placeholder(subject) {
+            UNFILLED
+        } else if subject.contains(',') {
             "is one subject with a comma in it; write each subject as its own item of a list"
         } else if subject.contains(['“', '”', '‘', '’']) {
             "has typographic quotes, which are part of the subject; write straight ones"
@@ -94,6 +107,13 @@ impl Mistakes {
         };
         self.add(key, &format!("\"{subject}\" {problem}"));
         false
+    }
+
+    /// Checks a subject to which others are mapped, if there is one.
+    fn check_destination(&mut self, key: &str, subject: Option<&Value>) {
+        if let Some(subject) = subject.and_then(Value::as_str).filter(|it| has_placeholder_besides_mappings(it)) {
+            self.add(key, &format!("\"{subject}\" {UNFILLED}"));
+        }
     }
 
     /// Checks that `filter` can match a message of a stream with the subjects `stored`, if those are known.
@@ -123,6 +143,15 @@ impl Mistakes {
             }
         }
 
+        for name in std::iter::once(stream.name).chain(stream.spec.consumers.keys().map(String::as_str)) {
+            if has_placeholder(name) {
+                self.add(&key, &format!("the name \"{name}\" {UNFILLED}"));
+            }
+        }
+        for field in ["republish", "subject_transform"] {
+            self.check_destination(&format!("{key}.{field}"), config[field].get("dest"));
+        }
+
         if let Some(bytes) = config["max_bytes"].as_u64().filter(|bytes| *bytes < MIN_USEFUL_BYTES) {
             self.add(
                 &format!("{key}.max_bytes"),
@@ -142,6 +171,7 @@ impl Mistakes {
             for filter in consumer.filters() {
                 self.check_filter(&key, filter, stored.as_deref());
             }
+            self.check_destination(&key, consumer.get("deliver_subject"));
             if consumer.get("deliver_group").is_some() && consumer.get("deliver_subject").is_none() {
                 self.add(&key, "deliver_group has no effect without deliver_subject");
             }
@@ -256,6 +286,23 @@ mod tests {
                 "users: { a: { consume: [A/c] } }\nstreams: { A: { consumers: { c: { deliver_subject: d } } } }",
                 "users.a: A/c is a push consumer",
             ),
+            ("streams: { A: { subjects: ['{{env}}.orders.>'] } }", "\"{{env}}.orders.>\" has a placeholder"),
+            ("streams: { '${ENV}_ORDERS': {} }", "the name \"${ENV}_ORDERS\" has a placeholder"),
+            ("streams: { A: { subjects: ['a.*'], republish: { src: 'a.*', dest: '${ENV}.$1' } } }", "placeholder"),
+            ("users: { a: { publish: ['$TENANT.>'] } }", "users.a.publish: \"$TENANT.>\" has a placeholder"),
+            ("streams: { A: { max_msg_size: 4MB } }", "streams.A.max_msg_size: server.max_payload is lower"),
+            ("kv: { a: { max_value_size: 9MB } }\nserver: { max_payload: 8MB }", "kv.a.max_value_size: server"),
+            ("streams: { A: { max_msg_size: 1MiB, max_bytes: 64KiB } }", "max_msg_size: max_bytes is lower"),
+            ("streams: { A: { max_msgs: 5, max_msgs_per_subject: 6 } }", "per_subject: max_msgs is lower"),
+            ("streams: { A: { max_consumers: 6 } }\nlimits: { max_consumers: 5 }", "limits.max_consumers is"),
+            (
+                "streams: { A: { consumers: { c: { max_batch: 20, max_ack_pending: 10 } } } }",
+                "streams.A.consumers.c.max_batch: max_ack_pending is lower",
+            ),
+            (
+                "streams: { A: { max_age: 1m, consumers: { c: { ack_wait: 2m } } } }",
+                "c.ack_wait: the stream's max_age is lower",
+            ),
             ("exports: [{ stream: 'a.>b' }]", "exports: \"a.>b\" matches only itself"),
         ] {
             let found = mistakes(keys);
@@ -269,6 +316,7 @@ mod tests {
             "streams:
   A: { subjects: ['a.*'], subject_transform: { src: 'a.*', dest: b }, consumers: { c: { filter_subject: b } } }
   B: { sources: [{ name: A, filter_subject: b }, { name: OTHER, filter_subject: x }], consumers: { c: { filter_subject: x } } }
+  D: { subjects: ['$JS.EVENT.ADVISORY.>', 'price.$', 'd.*'], max_msg_size: 1MiB, republish: { src: 'd.*', dest: 'e.{{wildcard(1)}}' } }
   C: { subjects: ['c.*.new'], consumers: { c: { filter_subject: 'c.eu.>' } } }
 users:
   a: { kv: { config: write }, publish: { allow: [a], deny: ['$KV.config.secret'] } }

@@ -24,9 +24,9 @@ use crate::nats::jetstream_config::JetStreamSection;
 use crate::spec::{ForestSpec, ServerOptions};
 
 pub use resolved::{
-    DEFAULT_MAX_PENDING, InvalidServerOptions, NO_LEAF_ADVERTISE, ResolvedServerOptions, StartOnlyOptions,
+    DEFAULT_MAX_PAYLOAD, DEFAULT_MAX_PENDING, InvalidServerOptions, NO_LEAF_ADVERTISE, ResolvedServerOptions, StartOnlyOptions,
 };
-pub use scope::ConfiguredServer;
+pub use scope::{ConfiguredServer, LAME_DUCK_DEFAULTS};
 pub use syntax::{describe_rejection, mask_secrets, quote, render_entry};
 
 /// The options of the `jetstream` block that decide how a store is encrypted.

@@ -23,6 +23,8 @@ use std::collections::BTreeSet;
 
 use forest_basics::address::NodeAddress;
 
+use self::interface_kind::NetworkInterfaceKind;
+
 /// Snapshot of the host's network configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostNetwork {
@@ -83,6 +85,13 @@ impl HostNetwork {
     /// Returns whether the address is assigned to one of the host's interfaces.
     pub fn has_address(&self, address: NodeAddress) -> bool {
         self.find_address(address).is_some()
+    }
+
+    /// Returns the name of the interface that has `address`, unless packets cannot arrive on it.
+    pub fn interface_of(&self, address: NodeAddress) -> Option<String> {
+        let link = self.find_link(self.find_address(address)?.link)?;
+        let is_internal = matches!(interface_kind::interface_kind(self, link), NetworkInterfaceKind::HostInternal(_));
+        (!is_internal).then(|| link.name.clone())
     }
 
     fn find_link(&self, index: u32) -> Option<&NetworkInterface> {

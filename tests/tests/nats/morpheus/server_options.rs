@@ -24,6 +24,7 @@ fn encrypted_forest_reloads_a_larger_payload_and_refuses_bad_options_before_any_
     let cli = LocalForestCliFixture::new();
     assert_apply_fails(&cli, &encrypted_with("max_paylod: 8MB"), "max_paylod: unknown field");
     assert_apply_fails(&cli, &encrypted_with("server_tags: ['${HCLOUD_TOKEN}']"), "name is reserved");
+    assert_options_that_only_parse_are_refused(&cli);
     assert!(cli.processes().is_empty());
     let planted =
         apply_with(&cli, &encrypted_with("\nengine: { env: [API_KEY] }"), &[("API_KEY", "engine-canary")]);
@@ -40,6 +41,7 @@ fn encrypted_forest_reloads_a_larger_payload_and_refuses_bad_options_before_any_
         &encrypted_with("write_deadline: ${STORE_KEY}"),
         "write_deadline: error parsing",
     );
+    assert_options_that_only_parse_are_refused(&cli);
     assert_apply_fails(&cli, "users: { shop: { publish: [echo] } }", "would be unreadable");
     let new_key =
         command::run_with_timeout(cli.command(&["env", "grove", "STORE_KEY"]).env("STORE_KEY", "other"));
@@ -58,6 +60,17 @@ fn encrypted_forest_reloads_a_larger_payload_and_refuses_bad_options_before_any_
 
     assert_secret_is_stored_only_while_options_use_it(&cli);
     assert_engine_restarts_without_an_unset_variable(&cli);
+}
+
+/// `nats-server -t` accepts each of these.
+fn assert_options_that_only_parse_are_refused(cli: &LocalForestCliFixture) {
+    for (option, cause) in [
+        ("lame_duck_grace_period: 60s", "lame duck grace period"),
+        ("leafnodes: { remotes: [{ url: 'nats://127.0.0.1:9', account: absent }] }", "absent"),
+        ("leafnodes: { remotes: [{ urls: ['wss://127.0.0.1:9', 'tls://127.0.0.1:9'] }] }", "websocket"),
+    ] {
+        assert_apply_fails(cli, &encrypted_with(option), cause);
+    }
 }
 
 fn apply_with(cli: &LocalForestCliFixture, keys: &str, variables: &[(&str, &str)]) -> Value {

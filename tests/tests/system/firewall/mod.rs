@@ -2,6 +2,7 @@
 //! runs the tests are never changed.
 
 mod closed;
+mod firewalld;
 mod local_users;
 mod notifications;
 mod refusals;

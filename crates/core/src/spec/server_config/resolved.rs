@@ -24,7 +24,7 @@ const TEXT_KEYS: &[&str] = &[
     "imports",
 ];
 /// nats-server's default `max_payload`, in bytes.
-const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
+pub const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
 /// nats-server's default `max_pending`, in bytes.
 pub const DEFAULT_MAX_PENDING: u64 = 64 << 20;
 /// The option that keeps a server from telling leaf nodes the addresses of its cluster.

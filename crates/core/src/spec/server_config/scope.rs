@@ -46,6 +46,9 @@ const ENGINE_ONLY_OPTIONS: &[&str] = &[
     "server_tags",
 ];
 
+/// The values that an engine has unless the operator sets others.
+pub const LAME_DUCK_DEFAULTS: [(&str, &str); 2] = [("lame_duck_duration", "30s"), ("lame_duck_grace_period", "3s")];
+
 /// The options of the connections to other clusters. A server passes no interest from such a connection on to its routes,
 /// so every server that has clients needs its own.
 const LEAF_REMOTE_OPTIONS: &[&str] = &["leafnodes.dial_timeout", "leafnodes.reconnect", "leafnodes.remotes"];

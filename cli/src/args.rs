@@ -28,9 +28,9 @@ pub struct GlobalArgs {
     /// Hide progress output
     #[arg(long, short, global = true)]
     pub quiet: bool,
-    /// Show more details, and log each request
-    #[arg(long, short, global = true)]
-    pub verbose: bool,
+    /// Show more details; given twice, also log each request
+    #[arg(long, short, global = true, action = clap::ArgAction::Count)]
+    pub verbose: u8,
     /// Never prompt; assume yes for confirmations
     #[arg(long, short, global = true)]
     pub yes: bool,

@@ -45,11 +45,13 @@ pub fn judge(
     let objects = listing["nftables"].as_array().map_or(&[][..], Vec::as_slice);
     let ruleset = NftRuleset::from_terse_objects(objects);
     let packets = required_packets(policy, path);
-    let is_foreign = |chain: &&NftBaseChain<'_>| chain.table != own_table || chain.family != table::TABLE_FAMILY;
+    let is_foreign =
+        |chain: &&NftBaseChain<'_>| chain.table != own_table || chain.family != table::TABLE_FAMILY;
 
     let mut result = OtherRules::Admit;
     for chain in ruleset.input_chains().iter().filter(is_foreign) {
-        let verdicts = Vec::from_iter(packets.iter().map(|packet| (packet.port, ruleset.evaluate(chain, packet))));
+        let verdicts =
+            Vec::from_iter(packets.iter().map(|packet| (packet.port, ruleset.evaluate(chain, packet))));
         let dropped = verdicts.iter().filter(|(_, verdict)| *verdict == PossibleFirewallVerdicts::DROPPED);
         let ports: BTreeSet<u16> = dropped.map(|(port, _)| *port).collect();
         if !ports.is_empty() {
@@ -108,7 +110,12 @@ fn required_packets<'a>(policy: &FirewallPolicy, path: &'a PeerPath) -> Vec<Simu
 
         for (v6, from) in sources {
             let interface = from.and(path.interface.as_deref());
-            packets.extend(rule.ports.iter().map(|port| SimulatedPacket { port: *port, v6, from, interface }));
+            packets.extend(rule.ports.iter().map(|port| SimulatedPacket {
+                port: *port,
+                v6,
+                from,
+                interface,
+            }));
         }
     }
     packets

@@ -131,7 +131,11 @@ impl<'a> NftRuleset<'a> {
         &self.input_chains
     }
 
-    pub fn evaluate(&self, chain: &NftBaseChain<'a>, packet: &SimulatedPacket<'_>) -> PossibleFirewallVerdicts {
+    pub fn evaluate(
+        &self,
+        chain: &NftBaseChain<'a>,
+        packet: &SimulatedPacket<'_>,
+    ) -> PossibleFirewallVerdicts {
         let applies = match chain.family {
             "inet" => true,
             "ip" => !packet.v6,

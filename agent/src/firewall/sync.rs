@@ -219,7 +219,11 @@ impl NftablesAndUfwRuleManager {
     ///
     /// # Errors
     /// Fails if the rule set cannot be listed or parsed.
-    pub async fn judge_other_rules(&self, policy: &FirewallPolicy, path: &PeerPath) -> Result<OtherRules, Fault> {
+    pub async fn judge_other_rules(
+        &self,
+        policy: &FirewallPolicy,
+        path: &PeerPath,
+    ) -> Result<OtherRules, Fault> {
         // `-s` omits counters, and `-t` omits the elements of sets, which can be large in third-party tables.
         let listing = self.tools.run("nft", &["-j", "-s", "-t", "list", "ruleset"], String::new()).await?;
         conflicts::judge(&listing, &self.tag, policy, path).map_err(|err| parse_fault(&err))

@@ -75,7 +75,9 @@ pub(crate) fn load_supplied_certificate(
         Err(_) if stored.is_some_and(|stored| stored.chain == written) => Ok(stored.cloned()),
         Err(problem) => {
             let file = match problem {
-                CertificateProblem::NoKey | CertificateProblem::UnsupportedKey => &files.key_file,
+                CertificateProblem::NoKey
+                | CertificateProblem::EncryptedKey
+                | CertificateProblem::UnsupportedKey => &files.key_file,
                 _ => &files.cert_file,
             };
             let error = refusal(file, &problem.to_string());
@@ -154,8 +156,10 @@ pub(crate) fn has_local_files(files: &CertificateFilesSpec) -> bool {
 enum CertificateProblem {
     #[error("it contains no certificate in PEM format")]
     NoCertificate,
-    #[error("key_file contains no private key in PEM format, or only one with a passphrase")]
+    #[error("key_file contains no private key in PEM format")]
     NoKey,
+    #[error("its private key has a passphrase")]
+    EncryptedKey,
     #[error("not every client supports the type of its key")]
     UnsupportedKey,
     #[error("key_file does not contain its private key")]
@@ -173,7 +177,12 @@ enum CertificateProblem {
 impl CertificateProblem {
     fn next_step(&self) -> Option<&'static str> {
         match self {
-            Self::NoKey => Some("if it has a passphrase, run `openssl pkey -in FILE -out NEW.pem`"),
+            Self::NoKey => {
+                Some("name the file with the line `-----BEGIN PRIVATE KEY-----`, and keep its line breaks")
+            }
+            Self::EncryptedKey => {
+                Some("run `openssl pkey -in FILE -out NEW.pem`, and name that file in the spec")
+            }
             Self::UnsupportedKey => Some("use ECDSA with P-256 or P-384, or RSA with 2048 to 4096 bits"),
             Self::NoAlternativeName => {
                 Some("with openssl, add `-addext subjectAltName=DNS:NAME` or `IP:ADDRESS`")
@@ -201,6 +210,9 @@ fn verify(
     let provider = http::crypto_provider();
     let chain = parse_pem(chain);
     let (certificate, intermediates) = chain.split_first().ok_or(CertificateProblem::NoCertificate)?;
+    if ["-----BEGIN ENCRYPTED", "4,ENCRYPTED"].iter().any(|mark| key.expose().contains(mark)) {
+        return Err(CertificateProblem::EncryptedKey);
+    }
     let key =
         PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|_| CertificateProblem::NoKey)?;
     let key = provider.key_provider.load_private_key(key).map_err(|_| CertificateProblem::UnsupportedKey)?;
@@ -404,6 +416,19 @@ mod tests {
             assert_eq!(loaded.key.expose(), key);
             assert!(!is_publicly_trusted(&loaded, &["nats.example.org".to_owned()]));
         }
+    }
+
+    #[test]
+    fn indented_files_are_read_and_only_an_encrypted_key_gets_advice_about_a_passphrase() {
+        let IssuedChain { root, intermediate, leaf, key } = issue_chain();
+        let chain = format!("{leaf}{intermediate}");
+        let indent = |text: &str| format!("    {}", text.replace('\n', "\n\t"));
+        let loaded = load(indent(&chain), &indent(&key), &indent(&root)).unwrap();
+        assert_eq!((loaded.chain.as_str(), loaded.key.expose()), (chain.as_str(), key.as_str()));
+
+        let refusal = |key: &str| load(&chain, key, &root).unwrap_err().to_string();
+        assert!(refusal(&key.replace("PRIVATE", "ENCRYPTED PRIVATE")).contains("has a passphrase"));
+        assert!(!refusal(&key.replace('\n', " ")).contains("passphrase"));
     }
 
     #[test]

@@ -30,7 +30,7 @@ use crate::error::CliError;
 use crate::execute::acknowledge::acknowledge_losses;
 use crate::machines::context::{CliCommandContext, OpenedForest};
 use crate::machines::discovery::LocatedForest;
-use crate::observe::backup::{BackupReview, review_backups};
+use crate::observe::backup::review::review_backups;
 use crate::observe::logs::stream_redacted_logs;
 use crate::observe::root_ca::rotation_note;
 use crate::transport::logs::{LogLine, LogQuery};
@@ -91,10 +91,8 @@ impl DoctorArgs {
             check_client_urls(provider.http(), share, id, &examination.probes, examination.streams.as_ref())
                 .await;
         examination.other_problems = urls.findings;
-        let backups = review_backups(share, id).unwrap_or_else(|error| {
-            let note = format!("the state of the backups is unknown: {}", sanitize::line(&error.message));
-            BackupReview { problems: Vec::new(), notes: vec![note] }
-        });
+        let schedule = BackupHealthReport::combine(examination.state().reports());
+        let backups = review_backups(share, id, schedule.as_ref());
         examination.other_problems.extend(backups.problems);
         let firewall = Vec::from_iter(examination.review_firewall().await);
         let mut dns = examination.review_dns().await;
@@ -144,7 +142,7 @@ impl DoctorArgs {
                 .filter(|problem| problem.is_notice())
                 .collect(),
             notes: notes.into_iter().chain(exits.map(Problem::describe)).collect(),
-            backup: BackupHealthReport::combine(state.reports()),
+            backup: schedule,
         };
         let result = CliCommandResult::new(&output, text);
         if diagnosis.problems.is_empty() {

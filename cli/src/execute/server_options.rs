@@ -108,12 +108,15 @@ pub(crate) async fn validate_locally(
 
     let options = config.resolve().map_err(|err| invalid_options_error(&err))?;
     let scratch = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
-    let scratch = scratch.map_err(|err| CliError::local_io("create a directory in", &std::env::temp_dir(), &err))?;
+    let scratch =
+        scratch.map_err(|err| CliError::local_io("create a directory in", &std::env::temp_dir(), &err))?;
     let secrets = Vec::from_iter(config.secrets.values().cloned());
     match try_options(binary, &options, &secrets, scratch.path()).await {
         Ok(()) => Ok(LocalValidation::Passed),
         Err(ServerTrialError::Unavailable(_)) => Ok(LocalValidation::Unavailable),
-        Err(rejection) => Err(CliError::new(Reason::ServerOptions, format!("{rejection}; nothing was changed"))),
+        Err(rejection) => {
+            Err(CliError::new(Reason::ServerOptions, format!("{rejection}; nothing was changed")))
+        }
     }
 }
 

@@ -120,7 +120,13 @@ pub(crate) async fn open_forest(
     }
 
     let error = CliError::not_found(Reason::ForestUnknown, name, &known_names);
-    let advice = "if another device has planted it over ssh, pass its spec file in place of the name once";
+    let advice = if cx.lock.command() == "teardown" {
+        "if an earlier teardown has left the data on your own machines, delete it on each with \
+         `sudo rm -r /var/lib/nimsforest /var/lib/forest-agent`, and its `data_dir` if it had one"
+    } else {
+        "if another device has planted it, copy ~/.config/morpheus/config.yaml from there; for a forest on your own \
+         machines, also pass its spec file in place of the name once"
+    };
     Err(error.with_next(advice))
 }
 

@@ -1,9 +1,9 @@
-//! Resolves `--from` to a verified backup, and decrypts the keys of its snapshots. It also finds damage to a forest's
-//! recent backups.
+//! Resolves `--from` to a verified backup, and decrypts the keys of its snapshots.
 
 pub(crate) mod instances;
 mod latest;
 pub(crate) mod location;
+pub(crate) mod review;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use forest_core::backup::{
     VerifiedBackup,
 };
 use forest_core::backup_location::{BackupId, BucketAccess};
-use forest_core::diagnosis::{Problem, ProblemSubject, Remedy, RemedyAction};
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
 use forest_core::keys::OperatorPublicKey;
 use forest_core::rpc::UnlockedSnapshot;
 use forest_core::signed_document::{ForestDocument, StatementAuthor, TrustedDocument};
@@ -28,7 +28,7 @@ use forest_core::spec::ForestSpec;
 use forest_core::streams::declared::{DeclarationAction, DeclarationPlan};
 use forest_core::streams::format_name_list;
 
-use self::instances::{InstancePeriods, ahead_in_previous_instance, find_second_writer};
+use self::instances::{InstancePeriods, ahead_in_previous_instance};
 pub(crate) use self::latest::SkippedBackup;
 use self::latest::{BackupSelection, find_latest};
 use self::location::{BackupLocation, SpecReference, split_spec_reference};
@@ -386,42 +386,6 @@ pub(crate) fn load_trust(
     Ok(trust)
 }
 
-/// The findings of `doctor` about a forest's backups.
-#[derive(Debug, Default)]
-pub(crate) struct BackupReview {
-    pub(crate) problems: Vec<Problem>,
-    /// Notes on the streams that only an older backup still has.
-    pub(crate) notes: Vec<String>,
-}
-
-/// Reports damage to the recent backups of `forest`, and another forest that writes to them.
-///
-/// # Errors
-/// Fails if the backups cannot be listed.
-pub(crate) fn review_backups(share: &RegistryClient, forest: &ForestId) -> Result<BackupReview, CliError> {
-    // The diagnosis reports a document that cannot be read.
-    let document = share.documents().read_signed(forest).ok().filter(|document| document.open_key.is_none());
-    let Some(document) = document else { return Ok(BackupReview::default()) };
-    let BackupLocation { repository, bucket, .. } = BackupLocation::target(share, forest)?;
-    if bucket.is_none() && share.storage.is_built_in() {
-        return Ok(BackupReview::default());
-    }
-    let ids = repository.ids()?;
-    if ids.is_empty() {
-        return Ok(BackupReview::default());
-    }
-    let mut trust = share.own_copies.backup_trust(&document)?;
-
-    let mut problems = Vec::from_iter(find_damage(&repository, &ids, &trust));
-    problems.extend(find_second_writer(&repository, &ids, &document, &trust));
-
-    let catalog = repository.read_catalog(&mut trust, None, &|_| {})?;
-    let newest = catalog.backups.iter().find(|backup| !backup.summary.filtered);
-    let notes =
-        newest.map(|backup| describe_missing_streams(&catalog, &backup.summary.id)).unwrap_or_default();
-    Ok(BackupReview { problems, notes })
-}
-
 /// Names each earlier backup that has the last copy of streams which no longer existed at the time of backup `id`.
 pub(crate) fn describe_missing_streams(catalog: &BackupCatalog, id: &BackupId) -> Vec<String> {
     let Some(backup) = catalog.backups.iter().find(|backup| backup.summary.id == *id) else {
@@ -448,44 +412,6 @@ pub(crate) fn describe_choices(choices: &[String]) -> String {
         [only] => only.clone(),
         _ => format!("choose how to continue:\n  {}", choices.join("\n  ")),
     }
-}
-
-/// Reports a forged or damaged manifest that is newer than the last usable backup, or else the lost files of the last
-/// good backup.
-fn find_damage(repository: &BackupRepository, ids: &[BackupId], trust: &BackupTrust) -> Option<Problem> {
-    let forest = repository.forest();
-    for id in ids.iter().take(MAX_CHECKED_MANIFESTS) {
-        match repository.verified(id, trust) {
-            Ok(found) if found.author != BackupAuthor::Revoked => break,
-            // Retention may have deleted the backup since the listing.
-            Err(err) if require_backup(repository, id).is_ok() => {
-                let next = "find out who changed the backups; `morpheus backup list FOREST` shows the usable backups";
-                let remedy = Remedy::manual(forest.as_str(), next);
-                return Some(backup_problem(err.reason, &err.message, remedy));
-            }
-            _ => {}
-        }
-    }
-    let last_good = ids
-        .iter()
-        .take(MAX_CHECKED_MANIFESTS)
-        .filter_map(|id| repository.verified(id, trust).ok())
-        .find(|found| found.author == BackupAuthor::Member && found.manifest.backup.is_good())?;
-    find_lost_files(repository, &last_good.manifest)
-}
-
-fn find_lost_files(repository: &BackupRepository, manifest: &BackupManifest) -> Option<Problem> {
-    let id = &manifest.backup.id;
-    let missing = repository.missing_files(manifest, &mut DataListings::default()).ok()?;
-    let path = missing.first()?;
-    // Retention deletes a manifest before its files.
-    if require_backup(repository, id).is_err() {
-        return None;
-    }
-
-    let message = format!("backup {id} cannot be restored in full, because {path} is missing");
-    let remedy = Remedy::run(repository.forest().as_str(), RemedyAction::CreateBackup);
-    Some(backup_problem(Reason::BackupCorrupt, &message, remedy))
 }
 
 fn backup_problem(reason: Reason, message: &str, remedy: Remedy) -> Problem {

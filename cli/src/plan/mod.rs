@@ -192,11 +192,17 @@ impl Planner<'_> {
             steps::moves_leaders(operation)
                 || matches!(operation, Operation::RemoveNodes(_) | Operation::Task(task::Task::Rebalance))
         };
-        if self.plan.operations.iter().any(changes_leaders) {
-            self.note(
-                "leaders of streams and consumers will change, so publishers must retry and workers may pause; see \
-                 \"Keep working during maintenance\" in docs/guides/clients.md",
-            );
+        if !self.plan.operations.iter().any(changes_leaders) {
+            return;
+        }
+
+        let note = "leaders of streams and consumers will change, so publishers must retry and workers may pause; see \
+                    \"Keep working during maintenance\" in docs/guides/clients.md";
+        // NimsForest's only publishers are then the agents, which retry.
+        if self.targets_nimsforest() && self.plan.document.spec.users().is_empty() {
+            self.plan.summary.routine_notes.push(note.to_owned());
+        } else {
+            self.note(note);
         }
     }
 

@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use backon::{BlockingRetryable as _, ExponentialBuilder};
-use forest_core::backup::{BackupStorage, RangeReader};
+use forest_core::backup::{BackupStorage, FileSizes, RangeReader};
 use forest_shared_file::{DirectoryStorage as _, RegistryBackendError, RegistryBackendErrorKind};
 use forest_webdav::WebDavBackend;
 
@@ -21,6 +21,10 @@ impl BackupStorage for WebDavBackupStorage {
 
     fn list(&self, path: &str) -> io::Result<Vec<String>> {
         self.0.list(path).map_err(to_io_error)
+    }
+
+    fn list_sizes(&self, path: &str) -> io::Result<FileSizes> {
+        self.0.list_sizes(path).map(FileSizes::from_iter).map_err(to_io_error)
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>> {

@@ -1,4 +1,4 @@
-//! The debug log of `--verbose`, which shows outgoing requests. It contains names and addresses, but never secrets.
+//! The debug log of `-vv`, which shows outgoing requests. It contains names and addresses, but never secrets.
 
 use std::io;
 

@@ -109,6 +109,7 @@ pub struct Ui {
     quiet: bool,
     /// Whether debug log lines share stderr, which rules out spinners.
     verbose: bool,
+    logs_requests: bool,
     stderr_is_terminal: bool,
     stderr_takes_escapes: bool,
     stdout_has_colour: bool,
@@ -131,7 +132,8 @@ impl Ui {
         let suggestions = SuggestionContext::new(args.first(), global.config.as_deref(), env);
 
         terminal::set_stderr_colour(colour::is_enabled(&io::stderr(), env));
-        if global.verbose {
+        let logs_requests = global.verbose > 1;
+        if logs_requests {
             log::init();
         }
 
@@ -139,7 +141,8 @@ impl Ui {
             json: global.json,
             assume_yes: global.yes,
             quiet: global.quiet,
-            verbose: global.verbose,
+            verbose: global.verbose > 0,
+            logs_requests,
             stderr_is_terminal: io::stderr().is_terminal(),
             stderr_takes_escapes: terminal::takes_escapes(&io::stderr(), env),
             stdout_has_colour: colour::is_enabled(&io::stdout(), env),
@@ -221,7 +224,7 @@ impl Ui {
     pub fn progress(&self) -> ProgressReporter {
         let mode = if self.is_machine_readable() || self.quiet {
             ProgressDisplayMode::Silent
-        } else if self.stderr_takes_escapes && !self.verbose {
+        } else if self.stderr_takes_escapes && !self.logs_requests {
             ProgressDisplayMode::Spinners(self.spinners.clone())
         } else {
             ProgressDisplayMode::Lines

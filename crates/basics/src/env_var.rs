@@ -73,7 +73,9 @@ impl<'a> EnvFileLine<'a> {
                 Some("starts with a quote, but its line does not end with one")
             }
             None if written.starts_with(['“', '„', '‘']) => Some("starts with a typographic quote"),
-            None if written == "~" || written.starts_with("~/") => Some("starts with a ~, which a shell expands"),
+            None if written == "~" || written.starts_with("~/") => {
+                Some("starts with a ~, which a shell expands")
+            }
             None => find_stray_character(written).or_else(|| find_expansion(written)),
         }
     }

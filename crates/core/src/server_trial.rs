@@ -17,7 +17,9 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::nats::account::DEFAULT_ACCOUNT;
-use crate::spec::server_config::{ConfiguredServer, LAME_DUCK_DEFAULTS, ResolvedServerOptions, describe_rejection};
+use crate::spec::server_config::{
+    ConfiguredServer, LAME_DUCK_DEFAULTS, ResolvedServerOptions, describe_rejection,
+};
 
 /// Maximum time for the checks of one server, which take a tenth of a second on a healthy machine.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,8 +29,19 @@ const ERROR_PREFIXES: [&str; 2] = ["nats-server: ", "[FTL] "];
 /// The options whose values are only names and subjects, whatever they look like.
 const INERT_OPTIONS: [&str; 4] = ["mappings", "server_metadata", "server_tags", "jetstream.key"];
 /// The parts of the name of an option that opens a port, a file or a connection.
-const EFFECTIVE_WORDS: [&str; 11] =
-    ["port", "file", "dir", "store", "ocsp", "creds", "credentials", "certs", "certificates", "proxy", "proxies"];
+const EFFECTIVE_WORDS: [&str; 11] = [
+    "port",
+    "file",
+    "dir",
+    "store",
+    "ocsp",
+    "creds",
+    "credentials",
+    "certs",
+    "certificates",
+    "proxy",
+    "proxies",
+];
 
 /// The reason why options are not known to work.
 #[derive(Debug, thiserror::Error)]
@@ -89,7 +102,8 @@ impl Trial<'_> {
         let mut server = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
 
         let mut log = String::new();
-        let mut lines = BufReader::new(server.stderr.take().ok_or(io::Error::other("it has no output"))?).lines();
+        let mut lines =
+            BufReader::new(server.stderr.take().ok_or(io::Error::other("it has no output"))?).lines();
         while let Some(line) = lines.next_line().await? {
             if line.ends_with(READY_LINE) {
                 return Ok(server.kill().await?);
@@ -109,7 +123,11 @@ impl Trial<'_> {
 
 /// Returns the options with which `server` is started: those of `options` that reach nothing outside its directory, and
 /// the agent's own that they depend on. Every connection goes to `silent`.
-fn confine(options: &ResolvedServerOptions, server: ConfiguredServer, silent: SocketAddr) -> ResolvedServerOptions {
+fn confine(
+    options: &ResolvedServerOptions,
+    server: ConfiguredServer,
+    silent: SocketAddr,
+) -> ResolvedServerOptions {
     let mut confined = ResolvedServerOptions::default();
     if server == ConfiguredServer::Engine {
         for (name, value) in LAME_DUCK_DEFAULTS {
@@ -164,7 +182,8 @@ fn keep_harmless(name: &str, value: &Value) -> Option<Value> {
         Value::String(text) if text.contains(['/', ':']) || text.starts_with('.') => None,
         Value::Array(items) => Some(items.iter().filter_map(|item| keep_harmless(name, item)).collect()),
         Value::Object(entries) => {
-            let kept = entries.iter().filter_map(|(key, value)| Some((key.clone(), keep_harmless(key, value)?)));
+            let kept =
+                entries.iter().filter_map(|(key, value)| Some((key.clone(), keep_harmless(key, value)?)));
             Some(Map::from_iter(kept).into())
         }
         _ => Some(value.clone()),
@@ -226,10 +245,14 @@ server:
         let options = ResolvedServerOptions::new(&spec.unwrap().server, &BTreeMap::new()).unwrap();
 
         for server in [ConfiguredServer::Engine, ConfiguredServer::Ingress] {
-            let text = confine(&options.for_server(server), server, ([127, 0, 0, 1], 9).into()).to_config_file();
+            let text =
+                confine(&options.for_server(server), server, ([127, 0, 0, 1], 9).into()).to_config_file();
 
             assert!(!text.contains("canary") && !text.contains("4711"), "{text}");
-            assert!(["wss://127.0.0.1:9/0", "hub", "max_payload"].iter().all(|it| text.contains(it)), "{text}");
+            assert!(
+                ["wss://127.0.0.1:9/0", "hub", "max_payload"].iter().all(|it| text.contains(it)),
+                "{text}"
+            );
         }
     }
 }

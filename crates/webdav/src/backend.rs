@@ -160,6 +160,14 @@ impl WebDavBackend {
         Err(RegistryBackendError { op, path, kind: error_kind(op, response.status), source })
     }
 
+    /// Returns the names in a directory, each with its size in bytes if the server reports one.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be listed.
+    pub fn list_sizes(&self, path: &str) -> BackendResult<Vec<(String, Option<u64>)>> {
+        self.propfind(RegistryBackendOp::List, &self.location.dir_url(path), "1", propfind::parse_sizes)
+    }
+
     /// Reads up to `length` bytes of a file from `offset`. The result is shorter only at the end of the file.
     ///
     /// # Errors

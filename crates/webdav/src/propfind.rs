@@ -10,9 +10,9 @@ use url::Url;
 
 use crate::location::decoded_segments;
 
-/// PROPFIND body that requests the resource type and the modification time.
+/// PROPFIND body that requests the resource type, the modification time and the size.
 pub const PROPFIND_BODY: &str = "<?xml version=\"1.0\" encoding=\"utf-8\"?><propfind xmlns=\"DAV:\"><prop>\
-                         <resourcetype/><getlastmodified/></prop></propfind>";
+                         <resourcetype/><getlastmodified/><getcontentlength/></prop></propfind>";
 
 /// Maximum length of a URL-encoded path, in bytes.
 const MAX_PATH_BYTES: usize = 16 << 10;
@@ -44,6 +44,7 @@ struct WebDavListingEntry {
     segments: Vec<String>,
     is_dir: bool,
     modified: Option<Timestamp>,
+    bytes: Option<u64>,
 }
 
 /// Returns the names in the directory at `url`. The listing must include the directory itself as a collection, so that
@@ -52,6 +53,14 @@ struct WebDavListingEntry {
 /// # Errors
 /// Fails if the XML is malformed or truncated, or does not describe a directory at `url`.
 pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, WebDavListingError> {
+    Ok(parse_sizes(xml, url)?.into_iter().map(|(name, _)| name).collect())
+}
+
+/// Like [`parse_names`], with the size in bytes of each entry for which the server reports one.
+///
+/// # Errors
+/// Fails like [`parse_names`].
+pub fn parse_sizes(xml: &[u8], url: &Url) -> Result<Vec<(String, Option<u64>)>, WebDavListingError> {
     let requested_path = decoded_segments(url);
     let entries = parse_entries(xml, url)?;
     if !find_requested(&entries, url)?.is_dir {
@@ -60,7 +69,11 @@ pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, WebDavListingEr
     let is_child = |entry: &&WebDavListingEntry| {
         entry.segments.len() == requested_path.len() + 1 && entry.segments.starts_with(&requested_path)
     };
-    Ok(entries.iter().filter(is_child).filter_map(|entry| entry.segments.last().cloned()).collect())
+    Ok(entries
+        .iter()
+        .filter(is_child)
+        .filter_map(|entry| Some((entry.segments.last()?.clone(), entry.bytes)))
+        .collect())
 }
 
 /// Returns the modification time of the resource at `url`, by the server's clock.
@@ -126,6 +139,7 @@ fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<WebDavListingEntry>, WebD
                 }
                 Some("href") => current.segments = decoded_segments(&resolve_href(base, content.trim())),
                 Some("getlastmodified") => current.modified = parse_http_date(content.trim()),
+                Some("getcontentlength") => current.bytes = content.trim().parse().ok(),
                 // Ignore entries below the requested depth.
                 Some("response") if current.segments.len() > depth => {}
                 Some("response") => entries.push(std::mem::take(&mut current)),

@@ -37,12 +37,17 @@ fn find_zone<'a>(objects: &'a [Value], interface: &str) -> Option<&'a str> {
 
 /// Returns the fault if routes go through the tunnel, and firewalld drops the IPv6 packets whose reply would leave through
 /// another interface. Its lookup has no ports, so it never finds the tunnel.
-pub(super) fn find_reverse_path_filter(objects: &[Value], policy: &FirewallPolicy, path: &PeerPath) -> Option<Fault> {
+pub(super) fn find_reverse_path_filter(
+    objects: &[Value],
+    policy: &FirewallPolicy,
+    path: &PeerPath,
+) -> Option<Fault> {
     let is_strict = |statement: &Value| {
         let flags = statement["match"]["left"]["fib"]["flags"].as_array();
         flags.is_some_and(|flags| flags.contains(&"iif".into()))
     };
-    let has_filter = rules_of(objects, "filter_PREROUTING").filter_map(Value::as_array).flatten().any(is_strict);
+    let has_filter =
+        rules_of(objects, "filter_PREROUTING").filter_map(Value::as_array).flatten().any(is_strict);
     let uses_tunnel = policy.tunnel_port.is_some() && !policy.peers.is_empty();
     if !has_filter || !uses_tunnel || !path.own_ip?.is_ipv6() {
         return None;
@@ -50,7 +55,10 @@ pub(super) fn find_reverse_path_filter(objects: &[Value], policy: &FirewallPolic
 
     let remedy = "on that machine, run `sudo sed -i 's/^IPv6_rpfilter=.*/IPv6_rpfilter=no/' \
                   /etc/firewalld/firewalld.conf && sudo firewall-cmd --reload`";
-    Some(blocked("firewalld's strict IPv6 reverse path filter drops the tunnel's packets".to_owned()).with_remedy(remedy))
+    Some(
+        blocked("firewalld's strict IPv6 reverse path filter drops the tunnel's packets".to_owned())
+            .with_remedy(remedy),
+    )
 }
 
 /// Returns the statements of each rule in firewalld's `chain`.

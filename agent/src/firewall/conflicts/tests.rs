@@ -44,7 +44,8 @@ fn blocked_ports(objects: &[Value], peers: &[(&str, &str)]) -> Vec<u16> {
 }
 
 fn blocked_ports_with(objects: &[Value], policy: &FirewallPolicy) -> Vec<u16> {
-    let OtherRules::Block(fault) = judge_listing(&json!({"nftables": objects}).to_string(), policy, None) else {
+    let OtherRules::Block(fault) = judge_listing(&json!({"nftables": objects}).to_string(), policy, None)
+    else {
         return Vec::new();
     };
     let (_, ports) = fault.message.split_once("TCP ").unwrap();

@@ -149,7 +149,9 @@ impl FirewallReconcileStep {
         };
         let (result, unknown) = match others {
             Ok(OtherRules::Admit) => (Ok(status), None),
-            Ok(OtherRules::Unknown(rules)) => (Ok(format!("{status}; the effect of {rules} is unknown")), Some(rules)),
+            Ok(OtherRules::Unknown(rules)) => {
+                (Ok(format!("{status}; the effect of {rules} is unknown")), Some(rules))
+            }
             Ok(OtherRules::Block(fault)) | Err(fault) => (Err(fault), None),
         };
         updates.extend([start_blocker(None), ObservedStateUpdate::UnknownFirewall(unknown)]);

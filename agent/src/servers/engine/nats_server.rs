@@ -192,9 +192,13 @@ pub fn supported_version_hook(versions: &BinaryVersionCache) -> PreStartHook {
 /// # Errors
 /// Fails if the server rejects them or gives no verdict. The message contains no secret.
 pub async fn check_options(options: &NodeServerOptions, binary: &Path) -> Result<(), Fault> {
-    let scratch = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(|err| {
-        Fault::new(Reason::StateDir, format!("failed to create a temporary directory: {}", format_chain(&err)))
-    })?;
+    let scratch =
+        tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(|err| {
+            Fault::new(
+                Reason::StateDir,
+                format!("failed to create a temporary directory: {}", format_chain(&err)),
+            )
+        })?;
     try_options(binary, &options.options, &options.secrets, scratch.path()).await.map_err(|err| match err {
         ServerTrialError::Rejected(_) => Fault::new(Reason::ServerOptions, err.to_string()),
         ServerTrialError::Unavailable(err) => spawn_fault(binary, &err),

@@ -128,9 +128,17 @@ fn read_pem(path: &Path, der_tool: &str) -> Result<Secret, CliError> {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
             Err(refusal(path, "it has the encoding UTF-16").with_next("save it as UTF-8"))
         }
-        // Each of several files that were joined may have brought a byte order mark.
-        _ => Ok(String::from_utf8_lossy(&bytes).replace(BYTE_ORDER_MARK, "").into()),
+        _ => Ok(without_margins(&String::from_utf8_lossy(&bytes)).into()),
     }
+}
+
+/// Removes what precedes the text of each line: the indentation of a block that was copied from YAML or a web page, and
+/// the byte order mark that each of several joined files may have brought.
+fn without_margins(text: &str) -> String {
+    text.replace(BYTE_ORDER_MARK, "")
+        .split_inclusive('\n')
+        .map(|line| line.trim_start_matches([' ', '\t']))
+        .collect()
 }
 
 fn wrong_format(path: &Path, format: &str, tool: &str) -> CliError {

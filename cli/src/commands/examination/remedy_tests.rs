@@ -287,6 +287,16 @@ fn forest_of_dead_machines_leads_to_the_runbook_and_not_to_a_repair() {
 }
 
 #[test]
+fn replacement_is_named_without_an_inspection_of_the_machine() {
+    let scene = Scene::of(&ModelForest::of(3).with_power(3, Power::Dead));
+    let mut state = scene.state();
+    state.provider = Some(forest_core::spec::MachineProviderKind::Hetzner);
+    state.nodes[2].machine = forest_core::diagnosis::MachineState::Uninspected;
+    let next = diagnose(&state).problems.remove(0).remedy.next;
+    assert!(next.contains("node repair") && next.contains("node replace"), "{next}");
+}
+
+#[test]
 fn interrupted_shrink_of_a_dead_machine_is_to_be_forced() {
     let forest = interrupted_command(ModelForest::of(4), "shrink").with_power(4, Power::Dead);
     let forced = RemedyAction::ForceRemoval { node: node(4).to_string(), accept_data_loss: false };

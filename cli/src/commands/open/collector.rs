@@ -14,6 +14,8 @@ use forest_basics::storage_box::login_retry_delay;
 use forest_basics::wait::Poller;
 use forest_core::backup::{BackupAuthor, BackupManifest, BackupSummary, DataListings};
 use forest_core::backup_location::BackupId;
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
+use forest_core::health::BackupHealthReport;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput};
 use forest_core::rpc::ListClients;
 use forest_core::signed_document::ForestDocument;
@@ -27,9 +29,11 @@ use crate::error::CliError;
 use crate::machines::discovery::{LocatedForest, NodeWithoutAddress};
 use crate::machines::shutdown::ForestShutdown;
 use crate::observe::backup::location::BackupLocation;
+use crate::observe::backup::review::review_backups;
 use crate::observe::share::is_command_running;
 use crate::observe::streams::stream_inventory;
 use crate::record::ForestRecord;
+use crate::share::operation_lock::describe_lock_holder;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeResult;
 
@@ -67,6 +71,8 @@ pub(super) struct PageData {
     pub(super) streams: Option<SectionReading<StreamInventory>>,
     pub(super) clients: Option<SectionReading<ClientListOutput>>,
     pub(super) backups: Option<SectionReading<RecentBackups>>,
+    /// The problems that `doctor` would find in the backups.
+    pub(super) backup_problems: Vec<Problem>,
     /// The names of the external users, by public key.
     pub(super) user_names: BTreeMap<String, String>,
 }
@@ -218,10 +224,6 @@ impl<'a> PageDataCollector<'a> {
         if self.published.borrow().probed_at >= oldest {
             return;
         }
-        self.publish(|page_data| {
-            page_data.streams = None;
-            page_data.clients = None;
-        });
         // The same request has woken the loop that reads the share, and that loop publishes the backups last.
         let mut published = self.published.subscribe();
         let share_read = published
@@ -300,8 +302,32 @@ impl<'a> PageDataCollector<'a> {
         };
         let reading = SectionReading::new(backups);
         let failure = reading.result.as_ref().err().map(|error| error.reason);
-        self.publish(|page_data| page_data.backups = Some(reading));
+        // A refused login must not be repeated at once.
+        let problems = match &reading.result {
+            Err(error)
+                if error.reason == Reason::SshFailed || error.reason == Reason::RegistryWrongPassword =>
+            {
+                let remedy = Remedy::manual(self.source().record.id.as_str(), error.reason.remedy());
+                let effect = "the members and the backups are not known";
+                vec![Problem::new(ProblemSubject::Share, error.reason, &error.message, effect, remedy)]
+            }
+            _ => self.find_backup_problems().await,
+        };
+        self.publish(|page_data| {
+            page_data.backups = Some(reading);
+            page_data.backup_problems = problems;
+        });
         failure
+    }
+
+    async fn find_backup_problems(&self) -> Vec<Problem> {
+        let forest = self.source().record.id.clone();
+        let schedule = BackupHealthReport::combine(
+            self.published.borrow().probes.iter().filter_map(NodeProbeResult::report),
+        );
+        let review =
+            move |share: &RegistryClient| Ok(review_backups(share, &forest, schedule.as_ref()).problems);
+        self.read_share(review).await.unwrap_or_default()
     }
 
     async fn refresh_members_and_users(&self) -> Result<(), CliError> {
@@ -321,10 +347,10 @@ impl<'a> PageDataCollector<'a> {
 
         let env = provider.env.clone();
         let read = move |share: &RegistryClient| {
-            share
-                .documents()
-                .read_signed(&forest)
-                .map(|document| (is_command_running(share, &document, &env), document))
+            let document = share.documents().read_signed(&forest)?;
+            // A repair that only starts nodes holds the lock, but records no operation.
+            let is_locked = describe_lock_holder(share, &forest, env.state_dir().ok().as_deref()).is_some();
+            Ok((is_locked || is_command_running(share, &document, &env), document))
         };
         // A forest that was set up by hand may have no signed document, and then it has no users.
         if let Ok((is_running, document)) = self.read_share(read).await {
@@ -394,8 +420,10 @@ fn read_recent_backups(
     for id in ids.into_iter().take(MAX_BACKUPS) {
         match manifest_of(&id) {
             Ok(manifest) if !repository.missing_files(&manifest, &mut listings)?.is_empty() => {
-                let error =
-                    CliError::new(Reason::BackupCorrupt, "it is incomplete, because files are missing");
+                let error = CliError::new(
+                    Reason::BackupCorrupt,
+                    "it is incomplete, because files are missing or cut short",
+                );
                 backups.unreadable.push((id, error));
             }
             Ok(manifest) => backups.readable.push(manifest.backup.clone()),

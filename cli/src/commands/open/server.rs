@@ -15,6 +15,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::routing::get;
 use forest_basics::reason::Reason;
+use forest_core::diagnosis::ForestReach;
 use forest_core::status_page::widgets::MessageRenderer;
 use jiff::Timestamp;
 use sha2::{Digest as _, Sha256};
@@ -22,7 +23,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use super::collector::PageDataReader;
-use super::view::{adapt_message, build_page};
+use super::view::{adapt_message, build_page, forest_state};
 use crate::error::CliError;
 use crate::ui::Ui;
 
@@ -83,6 +84,8 @@ async fn respond(State(state): State<Arc<PageHandlerState>>, uri: Uri) -> Respon
     let requested = Sha256::digest(uri.path());
     if requested == Sha256::digest(&state.page_path) {
         let page_data = state.reader.read().await;
+        // The node that a `nats` command names must be one that runs now.
+        state.ui.set_forest_reach(ForestReach::of(&forest_state(&page_data)));
         let adapt = |message: &str, node: Option<&str>| adapt_message(&state.ui, message, node);
         let page = build_page(&page_data, Timestamp::now(), MessageRenderer { adapt: &adapt });
         return page.to_http_response().into_response();

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use forest_basics::binary::Sha256;
 use forest_basics::http::{ProxyPolicy, TrustRoots, client_builder};
 use forest_basics::reason::{HealthStatus, Reason};
+use forest_core::diagnosis::{Problem, ProblemSubject, Remedy};
 use forest_core::health::HealthCheckName;
 use forest_core::output::{AgentEventLogEntry, ClientListOutput, ConnectedClient, EventStatus, EventSubject};
 use forest_core::status_page::ForestHalt;
@@ -265,6 +266,20 @@ fn status_page_is_green_only_while_the_streams_are_known_to_be_available() {
 
     set_streams(&mut page_data, vec![stream("ORDERS", "leaderless")]);
     assert_not_green(&render_fresh(&page_data), "1 stream offline or without a leader");
+}
+
+#[test]
+fn status_page_shows_the_problems_of_the_backups_and_counts_the_clients_once() {
+    let mut page_data = forest_with_stream_health(&json!({}));
+    let remedy = Remedy::manual("grove", "take another");
+    page_data.backup_problems =
+        vec![Problem::new(ProblemSubject::Backups, Reason::BackupLost, "all are gone", "none", remedy)];
+    let clients = ClientListOutput { total: 7, clients: vec![client("shop")] };
+    page_data.clients = Some(SectionReading::new(Ok(clients)));
+
+    let page = respond(&page_data, page_data.probed_at).1;
+    assert_not_green(&page, "all are gone");
+    assert_in_order(&page, &["id=\"client-count\">7<", "7 connections"]);
 }
 
 #[test]

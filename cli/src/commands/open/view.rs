@@ -85,24 +85,29 @@ pub(super) fn adapt_message(ui: &Ui, message: &str, node: Option<&str>) -> Strin
     }
 }
 
-/// Builds the page for `page_data`, with ages as of `now`.
-pub(super) fn build_page<'a>(
-    page_data: &'a PageData,
-    now: Timestamp,
-    messages: MessageRenderer<'a>,
-) -> StatusPage<'a> {
-    let state = ForestState {
+/// Returns the input of the diagnosis.
+pub(super) fn forest_state(page_data: &PageData) -> ForestState<'_> {
+    ForestState {
         document: page_data.document.as_ref(),
         hosts: page_data.document.as_ref().map(NodeHosts::of).unwrap_or_default(),
         is_command_running: page_data.is_command_running,
+        other_problems: page_data.backup_problems.clone(),
         now: page_data.probed_at,
         ..ForestState::new(
             &page_data.forest,
             page_data.provider,
             node_states(&page_data.probes, &page_data.absent),
         )
-    };
+    }
+}
 
+/// Builds the page for `page_data`, with ages as of `now`.
+pub(super) fn build_page<'a>(
+    page_data: &'a PageData,
+    now: Timestamp,
+    messages: MessageRenderer<'a>,
+) -> StatusPage<'a> {
+    let state = forest_state(page_data);
     let events = page_data
         .events
         .iter()
@@ -115,12 +120,16 @@ pub(super) fn build_page<'a>(
         (render_section("Backups", page_data.backups.as_ref(), context, render_backups))
     };
 
+    let is_stopped = page_data.is_stopped && !page_data.is_command_running;
+    let clients = page_data.clients.as_ref().and_then(|reading| reading.result.as_ref().ok());
+
     StatusPage {
         diagnosis: diagnose(&state),
         state,
         server: StatusPageServer::Morpheus {
             probed_at: page_data.probed_at,
-            halt: page_data.teardown.or(page_data.is_stopped.then_some(ForestHalt::Stopped)),
+            halt: page_data.teardown.or(is_stopped.then_some(ForestHalt::Stopped)),
+            client_count: clients.map(|list| list.total as u64),
             doubt: find_doubt(page_data, now),
             sections,
             style: STYLE,
@@ -151,16 +160,10 @@ fn find_doubt(page_data: &PageData, now: Timestamp) -> Option<String> {
             ));
         }
     }
-
-    let backups = page_data.backups.as_ref()?.result.as_ref().ok()?;
-    let (newest_unusable, _) = backups.unreadable.first()?;
-    if backups.readable.first().is_some_and(|usable| usable.id > *newest_unusable) {
-        return None;
+    if page_data.backups.is_none() && reports(&page_data.probes).any(|report| report.backup.is_some()) {
+        return Some("the backups have not been read yet".to_owned());
     }
-    Some(format!(
-        "the newest backup is not usable; take another with `morpheus backup create {}`",
-        page_data.forest
-    ))
+    None
 }
 
 /// Renders a section with its data, or with the reason why there is none.
@@ -258,13 +261,14 @@ fn stream_tone(stream: &InventoryStream) -> StatusTone {
     }
 }
 
-/// Returns the tone and the label of a stream's state. If its replicas work, that is the reason code of its problem, if any.
+/// Returns the tone and the label of a stream's state. If its replicas work, that names its problem, if any.
 fn stream_state(stream: &InventoryStream, problems: &[StreamProblem]) -> (StatusTone, String) {
     let tone = stream_tone(stream);
     if tone == StatusTone::Pass
         && let Some(problem) = problems.iter().find(|problem| problem.afflicts(&stream.name))
     {
-        return (StatusTone::from(problem.status), problem.reason.to_string());
+        let label = problem.reason.as_str().trim_start_matches("stream_").replace('_', " ");
+        return (StatusTone::from(problem.status), label);
     }
     (tone, stream.replication.state_label().to_owned())
 }
@@ -287,7 +291,7 @@ fn stream_cells(stream: &InventoryStream, problems: &[StreamProblem]) -> [Markup
             }
         },
         html! { @if stream.settings.is_some() { (stream.consumers.len()) } @else { (MISSING_VALUE) } },
-        match stream.largest_consumer_lag() {
+        match notable_consumer_lag(stream, problems) {
             Some((consumer, lag)) => html! { (format_number(lag)) @if lag > 0 { small { (consumer) } } },
             None => html! { (MISSING_VALUE) },
         },
@@ -297,6 +301,22 @@ fn stream_cells(stream: &InventoryStream, problems: &[StreamProblem]) -> [Markup
         },
         html! { @if let Some(contents) = stream.contents { (format_bytes(contents.bytes)) } @else { (MISSING_VALUE) } },
     ]
+}
+
+/// Returns the consumer that has a problem, or else the one that is furthest behind, with its backlog.
+fn notable_consumer_lag<'a>(
+    stream: &'a InventoryStream,
+    problems: &[StreamProblem],
+) -> Option<(&'a str, u64)> {
+    for consumer in &stream.consumers {
+        let name = format!("{} > {}", stream.name, consumer.name);
+        if let Some(progress) = consumer.progress
+            && problems.iter().any(|problem| problem.afflicts(&name))
+        {
+            return Some((&consumer.name, progress.backlog()));
+        }
+    }
+    stream.largest_consumer_lag()
 }
 
 fn render_replica(replica: &InventoryReplica, leader: Option<&str>) -> Markup {

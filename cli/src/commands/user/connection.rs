@@ -1,5 +1,6 @@
 //! The connection details that `morpheus user add` and `user show` print, and the test of them.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use forest_core::keys::ca::common_server_name;
 use forest_core::nats::names::NatsUserName;
 use forest_core::signed_document::{ExternalClientSettings, ExternalNatsUser};
 use forest_core::spec::{ClientProtocol, UserProtocol};
-use futures::future::join_all;
+use futures::future::{join_all, select_ok};
 use ipnet::Ipv4Net;
 use rustls::ClientConfig;
 use schemars::JsonSchema;
@@ -186,17 +187,22 @@ pub(super) enum TestLogin {
 impl TestLogin {
     async fn log_in(&self, url: &str, tls: &ClientConfig) -> Result<(), LoginFailure> {
         // async-nats reports an untrusted certificate as an I/O error too, so a plain connection tells the two apart.
-        connect_tcp(url).await?;
+        let address_count = connect_tcp(url).await?;
 
         // The server may just be reloading its configuration, which ends every login that is under way
         // (`findings/nats-server-rejects-a-login-that-a-reload-interrupts.sh`).
-        (|| self.log_in_once(url, tls))
+        (|| self.log_in_once(url, tls, address_count))
             .retry(LOGIN_RETRY_POLICY)
             .when(|failure| matches!(failure, LoginFailure::Rejected(_)))
             .await
     }
 
-    async fn log_in_once(&self, url: &str, tls: &ClientConfig) -> Result<(), LoginFailure> {
+    async fn log_in_once(
+        &self,
+        url: &str,
+        tls: &ClientConfig,
+        address_count: u32,
+    ) -> Result<(), LoginFailure> {
         let options = match self {
             Self::Seed(seed) => ConnectOptions::with_nkey(seed.expose().to_owned()),
             Self::Password(user, password) => {
@@ -209,7 +215,8 @@ impl TestLogin {
             .require_tls(true)
             .tls_client_config(tls.clone());
 
-        match timeout(LOGIN_TIMEOUT, options.connect(url)).await {
+        // async-nats tries the addresses of a name in turn, and waits for each silent one.
+        match timeout(LOGIN_TIMEOUT * address_count, options.connect(url)).await {
             Ok(result) => result.map(drop).map_err(LoginFailure::Rejected),
             Err(elapsed) => Err(LoginFailure::Unreachable(elapsed.into())),
         }
@@ -227,13 +234,21 @@ pub(super) async fn find_unreachable_listeners(
     join_all(attempts).await.into_iter().flatten().collect()
 }
 
-async fn connect_tcp(url: &str) -> Result<(), LoginFailure> {
+/// Checks that some address of `url` accepts a connection, and returns the number of its addresses.
+async fn connect_tcp(url: &str) -> Result<u32, LoginFailure> {
     let host_and_port = url.split_once("://").map_or(url, |(_, rest)| rest);
     let addresses: Vec<_> = lookup_host(host_and_port).await.map_err(LoginFailure::Unresolved)?.collect();
-    match timeout(CONNECT_TIMEOUT, TcpStream::connect(addresses.as_slice())).await {
-        Ok(result) => result.map(drop).map_err(LoginFailure::Unreachable),
-        Err(elapsed) => Err(LoginFailure::Unreachable(elapsed.into())),
+    connect_to_any(&addresses).await.map_err(LoginFailure::Unreachable)?;
+    Ok(addresses.len().try_into().unwrap_or(1))
+}
+
+/// Tries all `addresses` at once, so that a silent one hides no other.
+async fn connect_to_any(addresses: &[SocketAddr]) -> std::io::Result<()> {
+    if addresses.is_empty() {
+        return Err(std::io::ErrorKind::AddrNotAvailable.into());
     }
+    let attempts = addresses.iter().map(|address| Box::pin(TcpStream::connect(address)));
+    timeout(CONNECT_TIMEOUT, select_ok(attempts)).await?.map(drop)
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -332,5 +347,17 @@ mod tests {
         assert!(!fails(vec![unreachable()], true));
         assert!(!fails(vec![unreachable(), Ok(())], false));
         assert!(!fails(Vec::new(), false), "the test was skipped");
+    }
+
+    #[tokio::test]
+    async fn silent_address_hides_no_other() {
+        // The kernel drops the connections that exceed a listener's backlog.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let silent = socket.listen(0).unwrap();
+        let _queued = TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
+        let open = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+
+        connect_to_any(&[silent.local_addr().unwrap(), open.local_addr().unwrap()]).await.unwrap();
     }
 }

@@ -19,6 +19,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::inventory::SshMachine;
+use super::login_remedy;
 use super::settings::{SshHostSettings, split_port};
 use crate::error::CliError;
 use crate::sanitize;
@@ -158,20 +159,12 @@ impl SshConnection {
             .filter(|line| !ROUTINE_LINES.iter().any(|start| line.starts_with(start)));
         let printed = sanitize::line(lines.collect::<String>().trim());
 
-        let (host, port) = split_port(&self.target.destination);
         let message = format!(
             "ssh to {} failed: {cause}{}",
             self.target.destination,
             if printed.is_empty() { "the host printed nothing" } else { &printed }
         );
-        let mut next = format!(
-            "make sure that this works without a prompt: ssh {}{host} {}true",
-            port.map(|port| format!("-p {port} ")).unwrap_or_default(),
-            if printed.contains("sudo") { "sudo -n " } else { "" }
-        );
-        if printed.contains("Host key verification failed") {
-            next.insert_str(0, "log in to each machine once to check its host key, and ");
-        }
+        let next = login_remedy::advise(&self.target.destination, self.settings.user.as_deref(), &printed);
         CliError::new(Reason::SshFailed, message).with_next(next)
     }
 

@@ -16,6 +16,7 @@ mod facts;
 mod install;
 mod inventory;
 mod known_hosts;
+mod login_remedy;
 pub mod paths;
 mod peer_address;
 mod plan;

@@ -34,8 +34,9 @@ pub fn read_variables(
             if let Some(ambiguity) = line.ambiguity() {
                 let EnvFileLine { number, name, .. } = line;
                 let message = format!("{}: line {number}: the value of {name} {ambiguity}", path.display());
-                let next =
-                    format!("write {name}='VALUE' with exactly the value in single quotes, and any comment on its own line");
+                let next = format!(
+                    "write {name}='VALUE' with exactly the value in single quotes, and any comment on its own line"
+                );
                 return Err(CliError::usage(message).with_next(next));
             }
             guard.check_variable(line.name, line.value())?;
@@ -72,8 +73,10 @@ pub fn read_variables(
 
     for (name, value) in &variables {
         if name.len() + "=".len() + value.expose().len() > env_var::MAX_VARIABLE_BYTES {
-            let message = format!("{name} is too large, because Linux starts no program with a variable of 128 KiB");
-            return Err(CliError::usage(message).with_next("put that text into a file on the nodes, and pass its path"));
+            let message =
+                format!("{name} is too large, because Linux starts no program with a variable of 128 KiB");
+            return Err(CliError::usage(message)
+                .with_next("put that text into a file on the nodes, and pass its path"));
         }
     }
     Ok(variables)
@@ -166,7 +169,8 @@ mod tests {
 
     #[test]
     fn env_file_from_windows_is_read_and_nothing_in_it_is_expanded() {
-        for (written, value) in [("a#b", "a#b"), ("#a", "#a"), ("' a # b'", " a # b"), ("'$A\\n'", "$A\\n"), ("a&b~$", "a&b~$")]
+        for (written, value) in
+            [("a#b", "a#b"), ("#a", "#a"), ("' a # b'", " a # b"), ("'$A\\n'", "$A\\n"), ("a&b~$", "a&b~$")]
         {
             let variables = read_file(&format!("\u{feff}KEY={written}\r\n")).unwrap();
             assert_eq!(variables, [("KEY".to_owned(), value.into())]);

@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 
 use forest_basics::reason::Reason;
-use forest_core::backup::BackupStorage;
+use forest_core::backup::{BackupStorage, FileSizes};
 use forest_shared_file::RegistryBackendErrorKind;
 use forest_shared_file::remote::{FileOperation, FileReply, ShareChannel, ShareFailure};
 
@@ -47,6 +47,10 @@ impl BackupStorage for UnavailableShare {
     }
 
     fn list(&self, _: &str) -> io::Result<Vec<String>> {
+        Err(self.io_error())
+    }
+
+    fn list_sizes(&self, _: &str) -> io::Result<FileSizes> {
         Err(self.io_error())
     }
 

@@ -39,10 +39,15 @@ impl<'a> ConfigField<'a> {
     /// Returns the field `key` of this section.
     ///
     /// # Errors
-    /// Returns [`ConfigProblem`] if the key is missing. The remedy shows the first of the key's `examples`.
+    /// Returns [`ConfigProblem`] if the key is missing. The remedy is the key's `x-remedy-if-missing`, or shows
+    /// the first of its `examples`.
     pub fn require(&self, key: &str) -> Result<Self, ConfigProblem> {
         self.get(key).ok_or_else(|| {
             let field = self.at(key);
+            if let Some(remedy) = field.schema["x-remedy-if-missing"].as_str() {
+                return field.problem("missing", remedy);
+            }
+
             let example = match &field.schema["examples"][0] {
                 Value::Null => "…".to_owned(),
                 Value::String(text) if !text.contains(['[', '{']) => text.clone(),

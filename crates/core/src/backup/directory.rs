@@ -17,7 +17,7 @@ use forest_shared_file::safe_open;
 use rustix::fs::{AtFlags, Dir, Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
-use super::{BackupStorage, StoredFileInfo, WritableBackupStorage};
+use super::{BackupStorage, FileSizes, StoredFileInfo, WritableBackupStorage};
 
 const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
 const DIR_MODE: Mode = Mode::from_raw_mode(0o700);
@@ -139,6 +139,19 @@ impl BackupStorage for BackupDirectory {
             }
         }
         Ok(names)
+    }
+
+    fn list_sizes(&self, path: &str) -> io::Result<FileSizes> {
+        let dir = safe_open::open_dir(&self.dir, path)?;
+        let mut sizes = FileSizes::new();
+        for name in self.list(path)? {
+            match rustix::fs::statat(&dir, name.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
+                Ok(stat) => drop(sizes.insert(name, stat.st_size.try_into().ok())),
+                Err(Errno::NOENT) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
+        Ok(sizes)
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>> {

@@ -39,7 +39,9 @@ pub use repository::{BackupRepository, DataListings, WritableRepository};
 #[cfg(feature = "async")]
 pub use s3::S3Storage;
 pub use schedule::LatestBackups;
-pub use storage::{BackupStorage, RangeReader, StoredFileInfo, WritableBackupStorage, map_concurrently};
+pub use storage::{
+    BackupStorage, FileSizes, RangeReader, StoredFileInfo, WritableBackupStorage, map_concurrently,
+};
 pub use trust::{BackedUpDocument, BackupAuthor, BackupTrust, VerifiedBackup};
 
 /// The directory of all forests' repositories, relative to the registry's directory.

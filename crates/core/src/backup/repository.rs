@@ -12,6 +12,7 @@ use forest_basics::reason::Reason;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use super::FileSizes;
 use super::{
     BackedUpStream, BackupManifest, BackupStorage, FileDigest, MANIFEST_FORMAT, SHARE_BACKUP_DIR,
     WritableBackupStorage, map_concurrently,
@@ -28,9 +29,9 @@ struct ManifestVersion {
     format: u32,
 }
 
-/// The names in the data directories that have been listed so far. Backups share most of their directories.
+/// The files in the data directories that have been listed so far. Backups share most of their directories.
 #[derive(Debug, Default)]
-pub struct DataListings(BTreeMap<String, BTreeSet<String>>);
+pub struct DataListings(BTreeMap<String, FileSizes>);
 
 /// The backups of one forest.
 pub struct BackupRepository<S: ?Sized = dyn BackupStorage> {
@@ -134,11 +135,20 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
     /// Fails with `backup_storage` if a directory exists and cannot be listed.
     pub fn list_all_data(&self) -> Result<DataListings, Fault> {
         let dirs: Vec<_> = self.ids()?.iter().map(BackupId::data_dir).collect();
-        let names = map_concurrently(&dirs, |dir| self.list(dir).map(BTreeSet::from_iter))?;
-        Ok(DataListings(dirs.into_iter().zip(names).collect()))
+        let files = map_concurrently(&dirs, |dir| self.list_sizes(dir))?;
+        Ok(DataListings(dirs.into_iter().zip(files).collect()))
     }
 
-    /// Returns the full paths of the files that `manifest` lists and the repository lacks. It reads no file.
+    /// Returns the files in a directory. A missing directory is empty.
+    fn list_sizes(&self, dir: &str) -> Result<FileSizes, Fault> {
+        match self.storage.list_sizes(&self.storage_path(dir)) {
+            Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(FileSizes::new()),
+            result => result.map_err(|err| self.io_error("list", dir, &err)),
+        }
+    }
+
+    /// Returns the full paths of the files that `manifest` lists and the repository lacks, or has only a part of.
+    /// It reads no file.
     ///
     /// # Errors
     /// Fails with `backup_storage` if a directory exists and cannot be listed.
@@ -147,14 +157,22 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         manifest: &BackupManifest,
         listings: &mut DataListings,
     ) -> Result<Vec<String>, Fault> {
-        let paths: Vec<_> = manifest.files().map(|(path, _)| path).collect();
-        let files = || paths.iter().filter_map(|path| path.rsplit_once('/'));
-        let dirs: BTreeSet<_> = files().map(|(dir, _)| dir).collect();
+        let paths: Vec<_> = manifest.files().collect();
+        let files = || paths.iter().filter_map(|(path, digest)| Some((path.rsplit_once('/')?, digest.bytes)));
+        let dirs: BTreeSet<_> = files().map(|((dir, _), _)| dir).collect();
         let unlisted: Vec<_> = dirs.into_iter().filter(|dir| !listings.0.contains_key(*dir)).collect();
-        let list = |dir: &&str| self.list(dir).map(|names| ((*dir).to_owned(), BTreeSet::from_iter(names)));
+        let list = |dir: &&str| self.list_sizes(dir).map(|sizes| ((*dir).to_owned(), sizes));
         listings.0.extend(map_concurrently(&unlisted, list)?);
-        let missing = files().filter(|(dir, name)| !listings.0[*dir].contains(*name));
-        Ok(missing.map(|(dir, name)| self.display_path(&format!("{dir}/{name}"))).collect())
+
+        let mut missing = Vec::new();
+        for ((dir, name), bytes) in files() {
+            let is_whole =
+                listings.0[dir].get(name).is_some_and(|size| size.is_none_or(|size| size >= bytes));
+            if !is_whole {
+                missing.push(self.display_path(&format!("{dir}/{name}")));
+            }
+        }
+        Ok(missing)
     }
 
     /// Opens a file of a backup.

@@ -35,7 +35,7 @@ use reqwest::{Method, StatusCode};
 use tokio::runtime::{Handle, Runtime};
 use url::Url;
 
-use super::{BackupStorage, RangeReader, StoredFileInfo, WritableBackupStorage};
+use super::{BackupStorage, FileSizes, RangeReader, StoredFileInfo, WritableBackupStorage};
 use crate::backup_location::{BucketAccess, BucketUrl};
 
 const DEFAULT_REGION: &str = "us-east-1";
@@ -203,10 +203,10 @@ impl S3Storage {
         self.call(path, async move |store, key| store.put(&key, content.into()).await.map(drop))
     }
 
-    /// Returns the names in the directory `path` that begin with `start`.
-    fn list_names(&self, path: &str, start: &str) -> io::Result<Vec<String>> {
+    /// Returns the entries of the directory `path` that begin with `start`. The size of a directory means nothing.
+    fn list_entries(&self, path: &str, start: &str) -> io::Result<FileSizes> {
         let dir = format!("{}/", self.key(path));
-        let mut names = BTreeSet::new();
+        let mut entries = FileSizes::new();
         let mut seen_pages = BTreeSet::new();
         let mut page_token = None;
         loop {
@@ -225,11 +225,14 @@ impl S3Storage {
                 return Err(io::Error::other("the server repeats a page of the list"));
             }
 
-            let entries = keys.iter().filter_map(|key| key.strip_prefix(&dir)?.split('/').next());
-            names.extend(entries.map(str::to_owned));
+            for (key, object) in keys.iter().zip(&page.result.objects) {
+                if let Some(name) = key.strip_prefix(&dir).and_then(|rest| rest.split('/').next()) {
+                    entries.insert(name.to_owned(), Some(object.size));
+                }
+            }
             page_token = page.page_token;
             if page_token.is_none() {
-                return Ok(names.into_iter().collect());
+                return Ok(entries);
             }
         }
     }
@@ -241,12 +244,16 @@ impl BackupStorage for S3Storage {
     }
 
     fn list(&self, path: &str) -> io::Result<Vec<String>> {
-        self.list_names(path, "")
+        Ok(self.list_entries(path, "")?.into_keys().collect())
+    }
+
+    fn list_sizes(&self, path: &str) -> io::Result<FileSizes> {
+        self.list_entries(path, "")
     }
 
     /// An id starts with its year. Without that prefix, the list would include every file of every snapshot.
     fn list_backups(&self, path: &str) -> io::Result<Vec<String>> {
-        self.list_names(path, "2")
+        Ok(self.list_entries(path, "2")?.into_keys().collect())
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>> {

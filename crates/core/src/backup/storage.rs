@@ -1,11 +1,15 @@
 //! What a repository needs from the place that holds it: a directory, a WebDAV server or a bucket.
 
+use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::SystemTime;
 
 /// Number of threads that work on the files of one backup. Most of their time goes to waiting for the storage.
 const MAX_THREADS: usize = 16;
+
+/// The sizes of a directory's files, by name.
+pub type FileSizes = BTreeMap<String, Option<u64>>;
 
 /// The operations that reading and deleting backups needs. Paths are relative and separated by `/`.
 #[expect(
@@ -21,6 +25,8 @@ pub trait BackupStorage: Send + Sync {
     fn list_backups(&self, path: &str) -> io::Result<Vec<String>> {
         self.list(path)
     }
+    /// Returns the files in a directory with their sizes in bytes, where the storage reports them.
+    fn list_sizes(&self, path: &str) -> io::Result<FileSizes>;
     /// Opens a file of any size for reading.
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>>;
     /// Removes a file.

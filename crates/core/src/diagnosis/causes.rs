@@ -118,7 +118,8 @@ fn name_unknown_firewalls(state: &ForestState<'_>, link: &mut Problem) {
         if let Some(rules) = &report.unknown_firewall
             && link.suspects.iter().any(|suspect| suspect == node)
         {
-            link.message += &format!("; it is unknown whether {} on {node} admits its peers", sanitize::line(rules));
+            link.message +=
+                &format!("; it is unknown whether {} on {node} admits its peers", sanitize::line(rules));
         }
     }
 }

@@ -85,11 +85,25 @@ fn remedy(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
 
     match &node.machine {
         MachineState::Startable | MachineState::KeyLost => repair(state),
-        MachineState::Uninspected if may_be_startable => repair(state),
+        MachineState::Uninspected if may_be_startable => repair_or_replace(state, node),
         MachineState::WithoutStore => recreate(state, node),
         MachineState::Unrepairable(error) => state.instruct(&sanitize::line(error)),
         _ => remedy_from_liveness(state, node),
     }
+}
+
+/// Returns the remedy for a node whose machine may only be off. A repair waits for minutes if the machine is lost.
+fn repair_or_replace(state: &ForestState<'_>, node: &NodeState<'_>) -> Remedy {
+    let may_be_lost = state.provider != Some(MachineProviderKind::Local)
+        && state.liveness(node) == NodeLiveness::Down
+        && state.has_quorum();
+    if !may_be_lost {
+        return repair(state);
+    }
+    repair(state).followed_by(&format!(
+        "; only if the machine is permanently lost, {}",
+        give_up(state, node.name).next
+    ))
 }
 
 /// Returns the remedy for a node whose machine's state does not suggest one.

@@ -12,7 +12,8 @@ use super::{DeclaredStream, FieldValues, ForestSpec, StreamKind, UserSpec, accou
 use crate::nats::names::{InboxPrefix, NatsUserName};
 use crate::nats::subjects::{subject_covers, subjects_overlap};
 
-const UNFILLED: &str = "has a placeholder that nothing fills in; write the value, or let a template tool write the spec";
+const UNFILLED: &str =
+    "has a placeholder that nothing fills in; write the value, or let a template tool write the spec";
 /// A `max_bytes` below this number of bytes has probably lost its unit.
 const MIN_USEFUL_BYTES: u64 = 1024;
 
@@ -111,7 +112,9 @@ impl Mistakes {
 
     /// Checks a subject to which others are mapped, if there is one.
     fn check_destination(&mut self, key: &str, subject: Option<&Value>) {
-        if let Some(subject) = subject.and_then(Value::as_str).filter(|it| has_placeholder_besides_mappings(it)) {
+        if let Some(subject) =
+            subject.and_then(Value::as_str).filter(|it| has_placeholder_besides_mappings(it))
+        {
             self.add(key, &format!("\"{subject}\" {UNFILLED}"));
         }
     }
@@ -288,10 +291,16 @@ mod tests {
             ),
             ("streams: { A: { subjects: ['{{env}}.orders.>'] } }", "\"{{env}}.orders.>\" has a placeholder"),
             ("streams: { '${ENV}_ORDERS': {} }", "the name \"${ENV}_ORDERS\" has a placeholder"),
-            ("streams: { A: { subjects: ['a.*'], republish: { src: 'a.*', dest: '${ENV}.$1' } } }", "placeholder"),
+            (
+                "streams: { A: { subjects: ['a.*'], republish: { src: 'a.*', dest: '${ENV}.$1' } } }",
+                "placeholder",
+            ),
             ("users: { a: { publish: ['$TENANT.>'] } }", "users.a.publish: \"$TENANT.>\" has a placeholder"),
             ("streams: { A: { max_msg_size: 4MB } }", "streams.A.max_msg_size: server.max_payload is lower"),
-            ("kv: { a: { max_value_size: 9MB } }\nserver: { max_payload: 8MB }", "kv.a.max_value_size: server"),
+            (
+                "kv: { a: { max_value_size: 9MB } }\nserver: { max_payload: 8MB }",
+                "kv.a.max_value_size: server",
+            ),
             ("streams: { A: { max_msg_size: 1MiB, max_bytes: 64KiB } }", "max_msg_size: max_bytes is lower"),
             ("streams: { A: { max_msgs: 5, max_msgs_per_subject: 6 } }", "per_subject: max_msgs is lower"),
             ("streams: { A: { max_consumers: 6 } }\nlimits: { max_consumers: 5 }", "limits.max_consumers is"),

@@ -24,7 +24,8 @@ use crate::nats::jetstream_config::JetStreamSection;
 use crate::spec::{ForestSpec, ServerOptions};
 
 pub use resolved::{
-    DEFAULT_MAX_PAYLOAD, DEFAULT_MAX_PENDING, InvalidServerOptions, NO_LEAF_ADVERTISE, ResolvedServerOptions, StartOnlyOptions,
+    DEFAULT_MAX_PAYLOAD, DEFAULT_MAX_PENDING, InvalidServerOptions, NO_LEAF_ADVERTISE, ResolvedServerOptions,
+    StartOnlyOptions,
 };
 pub use scope::{ConfiguredServer, LAME_DUCK_DEFAULTS};
 pub use syntax::{describe_rejection, mask_secrets, quote, render_entry};

@@ -95,7 +95,7 @@ fn spec_error_has_a_line_a_column_and_a_suggestion() {
         ("users:\n  a: { password: hunter2 }", ":3:18: users.a.password: "),
         (
             "users:\n  a: { publish: { deny: [b] } }",
-            ":3:17: users.a.publish.allow: missing; add `allow: [\">\"]`",
+            ":3:17: users.a.publish.allow: missing; whatever `allow` does not list is denied",
         ),
         ("users:\n  a: { consume: [ORDERS] }", ":3:18: users.a.consume: expected STREAM/CONSUMER"),
         (

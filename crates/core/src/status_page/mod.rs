@@ -66,6 +66,8 @@ pub enum StatusPageServer<'a> {
         halt: Option<ForestHalt>,
         /// An observation besides the diagnosis that speaks against a healthy forest.
         doubt: Option<String>,
+        /// The number of clients that the servers list, which includes those of nodes whose agents are down.
+        client_count: Option<u64>,
         /// The sections that follow the nodes.
         sections: Markup,
         /// The CSS for those sections.
@@ -320,7 +322,10 @@ impl StatusPage<'_> {
         let reports = || self.state.reports();
         let versions: BTreeSet<_> = reports().filter_map(|report| report.engine.version.as_deref()).collect();
         let versions = Vec::from_iter(versions).join(", ");
-        let clients = reports().filter_map(|report| report.load.connections).reduce(u64::saturating_add);
+        let clients = match &self.server {
+            StatusPageServer::Morpheus { client_count: Some(count), .. } => Some(*count),
+            _ => reports().filter_map(|report| report.load.connections).reduce(u64::saturating_add),
+        };
         let stored = reports()
             .filter_map(|report| report.jetstream.as_ref())
             .map(|usage| usage.storage_bytes)

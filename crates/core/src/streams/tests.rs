@@ -572,6 +572,24 @@ fn stream_at_its_limit_is_full_only_if_it_will_not_make_room() {
 }
 
 #[test]
+fn stream_is_full_when_it_refuses_large_messages_or_has_reached_its_count() {
+    for (limits, reason) in [
+        (json!({"max_bytes": 1_048_576}), "stream_full"),
+        (json!({"max_bytes": 1_048_576, "max_msg_size": 4096}), ""),
+        (json!({"max_bytes": 2_000_000}), ""),
+        (json!({"max_msgs": 5000}), "stream_full"),
+        (json!({"max_msgs": 5001}), ""),
+    ] {
+        let mut report = orders(1, "n1", &[]);
+        report["config"] = limits;
+        report["config"]["discard"] = "new".into();
+        report["state"]["messages"] = 5000.into();
+        report["state"]["bytes"] = 1_000_000.into();
+        assert_eq!(first_reason(responses(&[("n1", Some(report))], &[])), reason);
+    }
+}
+
+#[test]
 fn edit_is_advised_neither_for_a_declared_object_nor_for_an_async_stream() {
     let on_three_nodes = |report| responses(&[("n1", Some(report)), ("n2", None), ("n3", None)], &[]);
     let single = on_three_nodes(orders(1, "n1", &[]));

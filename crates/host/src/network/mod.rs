@@ -90,7 +90,8 @@ impl HostNetwork {
     /// Returns the name of the interface that has `address`, unless packets cannot arrive on it.
     pub fn interface_of(&self, address: NodeAddress) -> Option<String> {
         let link = self.find_link(self.find_address(address)?.link)?;
-        let is_internal = matches!(interface_kind::interface_kind(self, link), NetworkInterfaceKind::HostInternal(_));
+        let is_internal =
+            matches!(interface_kind::interface_kind(self, link), NetworkInterfaceKind::HostInternal(_));
         (!is_internal).then(|| link.name.clone())
     }
 

@@ -275,7 +275,7 @@ fn forged_load_without_tls_makes_auto_grow_add_no_node() {
     plant(&cli, &["small", "--monitoring", "operator"]).assert_exit_code(0);
     cloud.register_members("grove");
 
-    let report = cli.run(&["grow", "grove", "--auto", "-v"]).assert_exit_code(0);
+    let report = cli.run(&["grow", "grove", "--auto", "-vv"]).assert_exit_code(0);
 
     assert!(report.stderr.contains(":8222/varz: 200"), "the forged figure was not fetched: {report:?}");
     let report = report.json();

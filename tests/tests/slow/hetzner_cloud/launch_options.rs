@@ -43,7 +43,7 @@ fn server_env_values_and_files_reach_nodes_via_the_network_share_not_the_cloud_p
     let args = ["small", "--name", "grove", "--env", "KEY", "--file", "forest.yaml"];
     let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
-    let dry_run = run_command(with_secret_env(&mut plant).args(["--dry-run", "-v"])).assert_exit_code(0);
+    let dry_run = run_command(with_secret_env(&mut plant).args(["--dry-run", "-vv"])).assert_exit_code(0);
     assert!(dry_run.stdout.contains("- KEY") && !dry_run.stdout.contains("canary-of"), "{}", dry_run.stdout);
     let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));

@@ -1,10 +1,12 @@
 //! Users other than root, login shells that print, and machines on which nothing can be installed.
 
+use std::fmt::Write as _;
 use std::fs;
 
 use forest_tests::cloud::cli_host::stripped_agent_binary;
 use forest_tests::executables::write_script;
 use forest_tests::nats;
+use forest_tests::ssh::{SimulatedSshMachines, generate_key};
 use forest_tests::wait::wait_until;
 use serde_json::Value;
 
@@ -32,7 +34,7 @@ fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_fi
 
     let plant = "plant ssh ops@m1 root@m2 --name grove --yes";
     let verbose_log =
-        assert_one_login_each(&machines, &[1, 2], || run_plant(&machines, &format!("{plant} -v"))).stderr;
+        assert_one_login_each(&machines, &[1, 2], || run_plant(&machines, &format!("{plant} -vv"))).stderr;
     assert!(!verbose_log.contains("GET http://[fd5a:f0e5:7::2]:8223"), "health is never queried unencrypted");
     let session = || run_morpheus(&machines, "ssh grove grove-node-2 -- id -un");
     let user = assert_one_login_each(&machines, &[2], session).stdout;
@@ -48,7 +50,7 @@ fn forest_is_managed_with_one_login_per_command_through_sudo_tcsh_and_startup_fi
         stripped_agent_binary().display()
     );
     let _ = assert_one_login_each(&machines, &[1, 2], || run_morpheus(&machines, &upgrade));
-    let status = retry_until_success(&machines, "status grove --json -v");
+    let status = retry_until_success(&machines, "status grove --json -vv");
     for node in status.json()["nodes"].as_array().unwrap() {
         assert_eq!(node["health"]["engine"]["version"], nats::PREVIOUS_VERSION, "{node:#}");
     }
@@ -110,6 +112,39 @@ fn lost_connection_is_named_instead_of_a_warning_of_sudo_and_the_command_then_wo
     }
 }
 
+fn remedies_for_sudo_lead_to_a_plan(machines: &SimulatedSshMachines) {
+    let plan = || run_plant(machines, "plant ssh guest@m1 --name grove --dry-run");
+    let as_root = |script: &str| drop(machines.run(1, script).assert_exit_code(0));
+    machines.add_user(1, "guest", 4002, "/bin/sh");
+    as_root(
+        "mkdir -p /etc/sudoers.d; printf 'Defaults requiretty\\n@includedir /etc/sudoers.d\\n' >>/etc/sudoers",
+    );
+
+    for cause in ["must have a tty", "a password is required"] {
+        let message = plan().assert_exit_code(1).stderr;
+        assert!(message.contains(cause), "{message}");
+        as_root(message.split('`').nth(1).unwrap());
+    }
+    let _ = plan().assert_exit_code(0);
+}
+
+fn remedy_for_too_many_keys_leads_to_a_plan(machines: &SimulatedSshMachines) {
+    let plan = || run_plant(machines, "plant ssh root@m1 --name grove --dry-run");
+    let config = fs::read_to_string(machines.path(".ssh/config")).unwrap();
+    let mut others = "Host m1\n".to_owned();
+    for number in 0..7 {
+        let path = machines.path(&format!(".ssh/other-{number}"));
+        generate_key(&path);
+        writeln!(others, "  IdentityFile {}", path.display()).unwrap();
+    }
+    machines.prepend_ssh_config(&others);
+
+    let message = plan().assert_exit_code(1).stderr;
+    assert!(message.contains("`IdentitiesOnly yes`") && message.contains("`Host m1`"), "{message}");
+    fs::write(machines.path(".ssh/config"), format!("Host m1\n  IdentitiesOnly yes\n{config}")).unwrap();
+    let _ = plan().assert_exit_code(0);
+}
+
 #[test]
 #[ignore = "slow: make test-slow"]
 fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
@@ -117,12 +152,9 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     let refusal = |machine: &str| {
         run_plant(&machines, &format!("plant ssh {machine} --name grove")).assert_exit_code(1).stderr
     };
-    machines.add_user(1, "guest", 4002, "/bin/sh");
-    let message = refusal("guest@m1");
-    assert!(
-        message.contains("sudo: a password is required") && message.contains("sudo -n true"),
-        "{message}"
-    );
+    remedies_for_sudo_lead_to_a_plan(&machines);
+    remedy_for_too_many_keys_leads_to_a_plan(&machines);
+
     // Cloud images refuse root in this way, on stdout.
     let keys_path = machines.disk_path(1, "etc/ssh/authorized_keys");
     let key = fs::read_to_string(&keys_path).unwrap();

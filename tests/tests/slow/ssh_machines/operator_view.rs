@@ -77,7 +77,8 @@ fn operator_gets_the_full_view_without_ssh_until_its_key_is_removed(machines: &S
 fn morpheus_queries_an_open_monitoring_port_and_does_without_it_by_default(machines: &SimulatedSshMachines) {
     let _ = run_plant(machines, "plant ssh root@m2 --name copse --yes").assert_exit_code(0);
 
-    let grow = |forest: &str| run_morpheus(machines, &format!("grow {forest} --json -v")).assert_exit_code(0);
+    let grow =
+        |forest: &str| run_morpheus(machines, &format!("grow {forest} --json -vv")).assert_exit_code(0);
     wait_for_value(
         "port 8222 responds",
         || grow("grove"),

@@ -22,11 +22,15 @@ fn node_behind_firewalld_prints_the_line_after_which_its_peer_reaches_it() {
     let mut start = Command::new("unshare");
     start.args(["--mount", "--pid", "--kill-child", "sh", "-c", START_SCRIPT]);
     let firewalld = fixture.network.in_namespace(1, || RunningCommand::new(&mut start));
-    wait_until("firewalld has its rules", || fixture.ruleset().contains("filter_IN_public_allow").then_some(()));
+    wait_until("firewalld has its rules", || {
+        fixture.ruleset().contains("filter_IN_public_allow").then_some(())
+    });
     let nodes = [1, 2].map(|n| fixture.node(n).start());
 
     let names_routes = |check: &serde_json::Value| {
-        check["output"].as_str().is_some_and(|it| it.starts_with("firewalld drops inbound traffic to TCP 6222"))
+        check["output"]
+            .as_str()
+            .is_some_and(|it| it.starts_with("firewalld drops inbound traffic to TCP 6222"))
     };
     let check = wait_for_value("firewalld is named", || nodes[0].check("firewall:rules"), names_routes);
     assert_ne!(fixture.connect(2, 8223), TcpConnectOutcome::Open);
@@ -40,5 +44,9 @@ fn node_behind_firewalld_prints_the_line_after_which_its_peer_reaches_it() {
     for port in [6222, 8222, 8223] {
         fixture.wait_until_open(2, port);
     }
-    wait_for_value("the check passes", || nodes[0].check("firewall:rules"), |check| check["status"] == "pass");
+    wait_for_value(
+        "the check passes",
+        || nodes[0].check("firewall:rules"),
+        |check| check["status"] == "pass",
+    );
 }

@@ -31,8 +31,18 @@ pub(super) fn find(stream: DeclaredStream<'_>, spec: &ForestSpec) -> Vec<String>
         let key = stream.consumer_key(name);
         let config = consumer.to_api(CONSUMER_FIELDS);
         let of_consumer = |field: &str| config[field].as_u64();
-        compare(format!("{key}.max_batch"), of_consumer("max_batch"), "max_ack_pending", of_consumer("max_ack_pending"));
-        compare(format!("{key}.ack_wait"), of_consumer("ack_wait"), "the stream's max_age", of_stream("max_age"));
+        compare(
+            format!("{key}.max_batch"),
+            of_consumer("max_batch"),
+            "max_ack_pending",
+            of_consumer("max_ack_pending"),
+        );
+        compare(
+            format!("{key}.ack_wait"),
+            of_consumer("ack_wait"),
+            "the stream's max_age",
+            of_stream("max_age"),
+        );
     }
     mistakes
 }

@@ -34,9 +34,17 @@ mod tests {
 
     #[test]
     fn placeholders_of_common_tools_are_found_and_ordinary_subjects_are_not() {
-        for subject in
-            ["{{.Values.env}}.a", "a.{id}", "${ENV}.a", "a.x-$ENV", "$(ENV).a", "%ENV%.a", "<env>.a", "@ENV@.a", "a.%s"]
-        {
+        for subject in [
+            "{{.Values.env}}.a",
+            "a.{id}",
+            "${ENV}.a",
+            "a.x-$ENV",
+            "$(ENV).a",
+            "%ENV%.a",
+            "<env>.a",
+            "@ENV@.a",
+            "a.%s",
+        ] {
             assert!(has_placeholder(subject), "{subject}");
         }
         for subject in ["$KV.a.>", "$JS.API.>", "price.$", "a.$1", "a@b.c@d", "a%20b%20c", "a<5.>"] {

@@ -47,7 +47,8 @@ const ENGINE_ONLY_OPTIONS: &[&str] = &[
 ];
 
 /// The values that an engine has unless the operator sets others.
-pub const LAME_DUCK_DEFAULTS: [(&str, &str); 2] = [("lame_duck_duration", "30s"), ("lame_duck_grace_period", "3s")];
+pub const LAME_DUCK_DEFAULTS: [(&str, &str); 2] =
+    [("lame_duck_duration", "30s"), ("lame_duck_grace_period", "3s")];
 
 /// The options of the connections to other clusters. A server passes no interest from such a connection on to its routes,
 /// so every server that has clients needs its own.

@@ -77,7 +77,10 @@ impl JsonSchema for SubjectRules {
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         let list = json_schema!({"type": "array", "items": {"type": "string"}});
         // In the server's own configuration, a mapping without `allow` would allow all other subjects.
-        let allow = json_schema!({"type": "array", "items": {"type": "string"}, "examples": [[">"]]});
+        let remedy = "whatever `allow` does not list is denied, so list the subjects that the user needs, or replace the \
+                      mapping with `[]` for none";
+        let allow =
+            json_schema!({"type": "array", "items": {"type": "string"}, "x-remedy-if-missing": remedy});
         let lists = json_schema!({
             "type": "object",
             "properties": {"allow": allow, "deny": list},

@@ -1,9 +1,10 @@
 //! Finds the accounts and streams that have reached their limits. The server refuses the message that would cross such
-//! a limit, so they count as full when a message of their average size no longer fits.
+//! a limit, and counts no refusals. So they are full when a message that publishers may send no longer fits.
 
 use std::collections::BTreeMap;
 
 use forest_basics::reason::Reason;
+use forest_basics::size::format_bytes;
 
 use super::sighting::ProblemSighting;
 use crate::nats::account::{account_of, qualify};
@@ -13,6 +14,11 @@ use crate::streams::{InventoryStream, StoreUsage, StreamInventory, StreamServerR
 
 /// Room that is enough for the marker of an expired key.
 const MARKER_BYTES: u64 = 512;
+/// The largest message that a server accepts by default.
+const DEFAULT_MAX_PAYLOAD_BYTES: u64 = 1 << 20;
+/// A stream is full only in the last tenth of its `max_bytes`. One that is smaller than the largest message would
+/// otherwise be full from the start.
+const LAST_PART: u64 = 10;
 /// Nanoseconds by which a working server may be late in removing an expired message.
 const EXPIRY_MARGIN_NANOS: i128 = 2_000_000_000;
 
@@ -86,20 +92,39 @@ pub(super) fn full_stream(
     responses: &StreamServerResponses,
 ) -> Option<ProblemSighting> {
     let StreamDetail { config, state, .. } = report;
-    let room = stream.settings.as_ref()?.max_bytes?.saturating_sub(state.bytes);
     let now = responses.servers.get(stream.replication.leader.as_ref()?)?.now;
     let is_overdue = config.max_age > 0
         && now.duration_since(state.first_ts?).as_nanos() > i128::from(config.max_age) + EXPIRY_MARGIN_NANOS;
-    let needed = average_message_bytes(stream)?.max(if is_overdue { MARKER_BYTES } else { 0 });
     let makes_room = !config.has_limits_retention() || (config.max_age > 0 && !is_overdue);
-    if room >= needed || makes_room || !config.discards_new_messages() || config.is_sealed() {
+    if makes_room || !config.discards_new_messages() || config.is_sealed() {
         return None;
     }
 
     let mut sighting = ProblemSighting::new(Reason::StreamFull, stream.name.clone(), Vec::new());
     sighting.key.position = Some((state.first_seq, state.last_seq));
-    if is_overdue {
-        sighting.detail = Some("it keeps keys that are past their age".to_owned());
+    if positive(config.max_msgs).is_some_and(|limit| state.messages >= limit) {
+        return Some(sighting.with_detail("it has reached max_msgs"));
     }
-    Some(sighting)
+
+    let max_bytes = stream.settings.as_ref()?.max_bytes?;
+    let room = max_bytes.saturating_sub(state.bytes);
+    if is_overdue && room < MARKER_BYTES {
+        return Some(sighting.with_detail("it keeps keys that are past their age"));
+    }
+    if room < average_message_bytes(stream)? {
+        return Some(sighting);
+    }
+
+    let largest_message = positive(config.max_msg_size).unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES);
+    if room < largest_message.min(max_bytes / LAST_PART) {
+        return Some(
+            sighting.with_detail(format!("it refuses messages of more than {}", format_bytes(room))),
+        );
+    }
+    None
+}
+
+/// Returns a limit of the server, which writes 0 or -1 for none.
+fn positive(limit: i64) -> Option<u64> {
+    u64::try_from(limit).ok().filter(|limit| *limit > 0)
 }

@@ -129,7 +129,7 @@ impl Phone {
     }
 
     pub(super) fn command(&self, line: &str) -> Command {
-        let mut command = self.cli.command_with_binary(&self.morpheus, &["--yes", "--verbose"]);
+        let mut command = self.cli.command_with_binary(&self.morpheus, &["--yes", "--verbose", "--verbose"]);
         command.args(line.split_whitespace()).envs(shop::VARIABLES).env("ANTHROPIC_API_KEY", "unused");
         command.env("FAKE_NIMSFOREST_NATS_SERVER", nats::nimsforest_embedded());
         command.env("HCLOUD_ENDPOINT", &self.api_endpoint).env("HETZNER_ENDPOINT", &self.api_endpoint);

@@ -21,10 +21,12 @@ pub mod engine {
     pub use crate::servers::engine::store::options::JetStreamStoreOptions;
 }
 pub mod nimsforest {
-    pub use crate::nimsforest::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
-    pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaderLeaseTracker, LeaseWrite};
+    pub use crate::nimsforest::failover::lease::stream::{LEASE_STREAM, LeaderLeaseStreamClient};
+    pub use crate::nimsforest::failover::lease::{
+        LeaderLease, LeaderLeaseState, LeaderLeaseTracker, LeaseWrite,
+    };
     pub use crate::nimsforest::queue::upkeep::expire_at;
-    pub use crate::nimsforest::stream_status::StreamStatus;
+    pub use crate::nimsforest::streams::stream_status::StreamStatus;
     pub use crate::nimsforest::streams::{
         HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL, create_streams,
         fetch_state, fetch_stream,

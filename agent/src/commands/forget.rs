@@ -41,7 +41,7 @@ use crate::cli::{CommonArgs, ForgetArgs};
 use crate::config::AgentSettings;
 use crate::host::opened_share::OpenedShare;
 use crate::membership::{rescue, stray_voters};
-use crate::nimsforest::client_port::is_greeting;
+use crate::nimsforest::process::client_port::is_greeting;
 use crate::servers::engine::EngineProperties;
 use crate::share::{ClusterRecordStore, ShareClient};
 use crate::timeouts::OPERATION_REQUEST_TIMEOUT;

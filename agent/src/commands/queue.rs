@@ -11,7 +11,7 @@ use super::output::{print_output, render_table};
 use super::{CommandResult, connect, try_block_on};
 use crate::cli::CommonArgs;
 use crate::config::AgentSettings;
-use crate::nimsforest::operator;
+use crate::nimsforest::queue::operator;
 use crate::servers::engine::EngineProperties;
 
 pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, request: &QueueEvents) -> CommandResult {

@@ -47,7 +47,7 @@ use crate::data::stream_inventory::{LocalServerConnections, StreamHealthReceiver
 use crate::membership::meta_leader;
 use crate::membership::observe::{self, PeerLeaderSearch};
 use crate::membership::plan::witness_assignment_for;
-use crate::nimsforest::probe::probe_application;
+use crate::nimsforest::process::probe::probe_application;
 use crate::nimsforest::proxy::ProxyErrorReceiver;
 use crate::node::{
     ClientCounts, EngineProbeResult, NodeHealthProbeResult, ObservedNodeState, ObservedShare,

@@ -14,7 +14,7 @@ use forest_host::supervisor::ChildProcessControlRequest;
 use futures::FutureExt;
 
 use crate::config::AgentSettings;
-use crate::nimsforest::run_tracking::track_runs;
+use crate::nimsforest::process::run_tracking::track_runs;
 use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
 use crate::reconciler::checks::HealthCheckInputs;
 use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};

@@ -26,13 +26,13 @@ use crate::membership::client_gate::run_client_gate;
 use crate::membership::first_joins::expedite_first_joins;
 use crate::membership::gate::NodeGate;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::nimsforest::controller;
-use crate::nimsforest::fence::LeaseFence;
-use crate::nimsforest::lease::keeper::LeaderLeaseKeeper;
+use crate::nimsforest::failover::controller;
+use crate::nimsforest::failover::fence::LeaseFence;
+use crate::nimsforest::failover::lease::keeper::LeaderLeaseKeeper;
+use crate::nimsforest::failover::shutdown::ShutdownHandover;
+use crate::nimsforest::process::store_sync::run_store_sync;
 use crate::nimsforest::proxy::NimsforestClientTcpProxy;
 use crate::nimsforest::queue::{self, exits, holding, logged_failures};
-use crate::nimsforest::shutdown::ShutdownHandover;
-use crate::nimsforest::store_sync::run_store_sync;
 use crate::nimsforest::webhooks::WebhookService;
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{

@@ -16,10 +16,10 @@ use tokio::time::Instant;
 
 use super::{ControlOperation, STATUS_REMEDY};
 use crate::config::AgentSettings;
-use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
-use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
-use crate::nimsforest::stream_status::StreamStatus;
+use crate::nimsforest::failover::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
+use crate::nimsforest::failover::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::streams;
+use crate::nimsforest::streams::stream_status::StreamStatus;
 use crate::servers::engine::EngineProperties;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -15,7 +15,7 @@ use super::{ControlOperation, STATUS_REMEDY};
 use crate::control::protocol::ControlRequest;
 use crate::membership::leader_transfer;
 use crate::membership::removal_marker::{RemovalMarker, removed_fault};
-use crate::nimsforest::output_leaders;
+use crate::nimsforest::streams::output_leaders;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::downgrade_guard::StoreDowngradeGuard;
 use crate::servers::engine::restart_request::{EngineRestartRequest, RestartRequestFile};

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::ControlOperation;
 use crate::config::AgentSettings;
-use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
+use crate::nimsforest::failover::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreamAndConsumerState};
 use crate::servers::engine::nimsforest::stream_names::{HISTORY_STREAM, WEBHOOK_STREAM};
 
@@ -131,7 +131,7 @@ fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nimsforest::stream_status::StreamStatus;
+    use crate::nimsforest::streams::stream_status::StreamStatus;
     use crate::servers::engine::nimsforest::stream_names::HELD;
 
     #[test]

@@ -21,6 +21,7 @@ pub(crate) mod holding;
 mod lanes;
 pub(crate) mod logged_failures;
 mod nim_relay;
+pub(crate) mod operator;
 pub(super) mod parked;
 mod relayed_work;
 mod running_tree;

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::store::EventStore;
 use super::{EVENT_SUBJECTS, PARKED_PREFIX, QUEUED_PREFIX, history};
-use crate::nimsforest::forest_yaml::{ForestYaml, watched_subjects};
+use crate::nimsforest::process::forest_yaml::{ForestYaml, watched_subjects};
 use crate::nimsforest::streams::{RIVER, request};
 use crate::node::nimsforest::queue::{EventQueueHandle, QueueContents};
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;

@@ -13,7 +13,7 @@ use forest_jetstream::liveness::{self, PortProbeResult};
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 
 use super::store_load::StoreLoadMonitor;
-use crate::nimsforest::client_port;
+use crate::nimsforest::process::client_port;
 use crate::node::EngineProbeResult;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

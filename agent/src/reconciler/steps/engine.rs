@@ -19,7 +19,7 @@ use crate::config::AgentSettings;
 use crate::host::blocking::run_blocking;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
-use crate::nimsforest::output_leaders;
+use crate::nimsforest::streams::output_leaders;
 use crate::node::{
     ChildProcessName, DesiredRunSender, LaunchComparison, ObservedClusterMember, ObservedNodeState,
     ObservedStateUpdate,

@@ -22,7 +22,7 @@ use crate::firewall::sync::NftablesAndUfwRuleManager;
 use crate::firewall::tools::FirewallSystemOperations;
 use crate::host::blocking::run_blocking;
 use crate::host::instance::instance_digest;
-use crate::nimsforest::stale_routes::close_routes;
+use crate::nimsforest::failover::stale_routes::close_routes;
 use crate::node::{ObservedNetwork, ObservedNodeState, ObservedShare, ObservedStateUpdate, TunnelMode};
 use crate::reconciler::steps::{ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus};
 use crate::servers::engine::EngineProperties;

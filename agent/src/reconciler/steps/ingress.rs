@@ -34,7 +34,7 @@ use crate::host::blocking::run_blocking;
 use crate::host::state_file::StateFileKind;
 use crate::membership::inputs::route_addresses;
 use crate::membership::route_mesh::RouteMesh;
-use crate::nimsforest::client_port;
+use crate::nimsforest::process::client_port;
 use crate::node::{
     ChildProcessName, DesiredRunSender, NodeAddresses, ObservedChildProcess, ObservedEngine,
     ObservedNodeState, ObservedShare, ObservedStateUpdate,

@@ -10,7 +10,7 @@ use super::failover::{
     other_hosts, start_publisher, three_node_forest_with, wait_for_active_host, wait_until_standby,
 };
 
-const CONTROLLER: &str = "forest_agent::nimsforest::controller";
+const CONTROLLER: &str = "forest_agent::nimsforest::failover::controller";
 
 fn reload_count(node: &Node) -> usize {
     node.log().matches("inherited the instance lock").count()

@@ -19,7 +19,7 @@ use crate::membership::client_gate::ClientAdmissionGate;
 use crate::membership::join_marker::JoinMarkerFile;
 use crate::membership::plan::complete_join;
 use crate::membership::start_order::wait_for_route_port;
-use crate::nimsforest::planned_stop;
+use crate::nimsforest::process::planned_stop;
 use crate::node::{ObservedClusterMember, ObservedShare};
 use crate::reconciler::steps::ReconcileDecision;
 use crate::reconciler::steps::step::server_launch::validate_and_stage;

@@ -23,7 +23,7 @@ use super::action::EngineProcessAction;
 use crate::config::AgentSettings;
 use crate::host::blocking::run_blocking;
 use crate::membership::meta_leader;
-use crate::nimsforest::plan::single_replica_on;
+use crate::nimsforest::failover::plan::single_replica_on;
 use crate::nimsforest::queue::conversion;
 use crate::nimsforest::streams;
 use crate::node::ObservedClusterMember;

@@ -23,7 +23,7 @@ use crate::host::state_file::StateFileKind;
 use crate::membership::gate::NodeGate;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::restart_order::{RollingRestartAction, RollingRestartInputs, next_restart_action};
-use crate::nimsforest::planned_stop::{self, NextStart};
+use crate::nimsforest::process::planned_stop::{self, NextStart};
 use crate::node::{DetectedServerHang, NatsServerHangKind, ObservedClusterMember};
 use crate::servers::engine::config_files::staged_path;
 use crate::servers::engine::lame_duck;

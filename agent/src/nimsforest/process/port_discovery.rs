@@ -9,11 +9,11 @@ use forest_basics::wait::Poller;
 use forest_jetstream::monitor::{MonitoringClient, dial_address};
 use tokio::sync::watch;
 
-use super::internals::CLIENT_NAME;
+use super::client_port;
 use super::watchdog::wait_for;
 use crate::config::AgentSettings;
 use crate::membership::client_gate::{varz_once_listening, wait_until_caught_up};
-use crate::nimsforest::client_port;
+use crate::nimsforest::internals::CLIENT_NAME;
 use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{ClientProxyTarget, ObservedNodeState};
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const HOLD_PROOF_PERIOD: Duration = Duration::from_secs(2);
 
 /// Follows each NimsForest process until the agent exits, and publishes the results on `status_tx`.
-pub(super) async fn run_port_discovery(
+pub(crate) async fn run_port_discovery(
     settings: &AgentSettings,
     mut observed: watch::Receiver<ObservedNodeState>,
     status_tx: watch::Sender<NimsforestFailoverStatus>,

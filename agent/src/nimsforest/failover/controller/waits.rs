@@ -5,7 +5,7 @@ use std::time::Duration;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 use forest_shared_file::{Clock, SystemClock};
 
-use crate::nimsforest::plan::{FailoverWaitReason, NimsforestFailoverAction};
+use crate::nimsforest::failover::plan::{FailoverWaitReason, NimsforestFailoverAction};
 
 /// Time for which a scale-up may delay a start. It continues while NimsForest runs.
 const SCALE_UP_TIMEOUT: Duration = Duration::from_secs(30);

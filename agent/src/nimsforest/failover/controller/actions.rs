@@ -10,12 +10,14 @@ use tokio::time::timeout;
 use super::members::ForestMembers;
 use super::{ACTION_TIMEOUT, NimsforestFailoverController};
 use crate::membership::meta_leader;
-use crate::nimsforest::fence::{KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid};
-use crate::nimsforest::lease::LeaderLeaseTracker;
-use crate::nimsforest::lease::keeper::LeaseReleaseCause;
-use crate::nimsforest::lease::stream::LeaderLeaseStreamClient;
-use crate::nimsforest::plan::{MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction, NimsforestStopReason};
-use crate::nimsforest::planned_stop::{self, NextStart};
+use crate::nimsforest::failover::fence::{KILL_DELAY, STORE_CLOSE_TIMEOUT, nimsforest_pid};
+use crate::nimsforest::failover::lease::LeaderLeaseTracker;
+use crate::nimsforest::failover::lease::keeper::LeaseReleaseCause;
+use crate::nimsforest::failover::lease::stream::LeaderLeaseStreamClient;
+use crate::nimsforest::failover::plan::{
+    MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction, NimsforestStopReason,
+};
+use crate::nimsforest::process::planned_stop::{self, NextStart};
 use crate::nimsforest::queue::exits::exit_report;
 use crate::nimsforest::streams;
 use crate::node::ObservedNodeState;

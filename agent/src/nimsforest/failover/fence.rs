@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay between SIGTERM and SIGKILL when NimsForest has lost its leader lease, shorter than the lease's safety margin.
 pub(super) const KILL_DELAY: Duration = Duration::from_secs(2);
 /// Time that NimsForest gets to close its store if it will restart on this node.
-pub(super) const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a re-executed agent is given to adopt NimsForest and to start its own fence.
 const RELOAD_ALLOWANCE: Duration = Duration::from_secs(5);
 
@@ -93,14 +93,14 @@ async fn enforce_lease_expiry(
 }
 
 /// Returns the engine's pid if that process is a released NimsForest.
-pub(super) fn nimsforest_pid(observed: &ObservedNodeState) -> Option<u32> {
+pub(crate) fn nimsforest_pid(observed: &ObservedNodeState) -> Option<u32> {
     observed.nimsforest.runs.pid().filter(|pid| observed.engine.pid() == Some(*pid))
 }
 
 /// Asks the supervisor to replace the NimsForest process `pid` with a held one, and kills it if it still
 /// runs after `kill_delay`.
 #[expect(clippy::disallowed_methods, reason = "the delay is a grace period")]
-pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_delay: Duration) {
+pub(crate) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_delay: Duration) {
     // Open a pidfd before the process exits, because its pid may be reused by the time of the SIGKILL.
     let process = open_process(pid);
     // Sending fails only while the agent shuts down.

@@ -16,13 +16,13 @@ use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsResult, NatsServerRequestError};
 use serde_json::Value;
 
-use super::internals::decode_payload;
-use super::queue::store::{EventStore, StoredEvent};
-use super::queue::{PARKED_PREFIX, QUEUED_PREFIX, history, parked};
-use super::webhooks::replay::{ReplayOutcome, WebhookReplayer};
-use super::webhooks::store::{self as webhook_store, StoredWebhookSubject};
+use super::store::{EventStore, StoredEvent};
+use super::{PARKED_PREFIX, QUEUED_PREFIX, history, parked};
 use crate::config::AgentSettings;
 use crate::host::node_key;
+use crate::nimsforest::internals::decode_payload;
+use crate::nimsforest::webhooks::replay::{ReplayOutcome, WebhookReplayer};
+use crate::nimsforest::webhooks::store::{self as webhook_store, StoredWebhookSubject};
 use crate::node::nimsforest::ledger::EventLedger;
 use crate::node::nimsforest::outage::Outage;
 

@@ -129,7 +129,7 @@ impl LeaderLeaseStreamClient {
             "max_msgs_per_subject": 1, "max_bytes": MAX_STREAM_BYTES, "discard": "old", "allow_direct": false,
             "num_replicas": replicas, "description": "leader lease for NimsForest failover",
         });
-        if super::super::streams::fetch_stream(&self.nats, LEASE_STREAM).await?.is_none() {
+        if crate::nimsforest::streams::fetch_stream(&self.nats, LEASE_STREAM).await?.is_none() {
             self.nats.jetstream_request(&format!("STREAM.CREATE.{LEASE_STREAM}"), &config).await?;
         }
         Ok(())

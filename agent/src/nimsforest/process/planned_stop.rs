@@ -16,10 +16,10 @@ use forest_jetstream::client::NatsClient;
 use forest_jetstream::leadership::LeaderMover;
 use tokio::time::{Instant, timeout};
 
-use super::fence::stop_nimsforest;
-use super::leader_evacuation::{ServerStop, evacuate_leaders};
-use super::{internals, streams};
 use crate::context::NodeContext;
+use crate::nimsforest::failover::fence::stop_nimsforest;
+use crate::nimsforest::streams::leader_evacuation::{ServerStop, evacuate_leaders};
+use crate::nimsforest::{internals, streams};
 use crate::node::DesiredRunSender;
 use crate::node::nimsforest::webhooks::{WebhookHandle, WebhookHold};
 use crate::servers::engine::lame_duck::is_alive;
@@ -42,7 +42,7 @@ pub(crate) enum NextStart {
 
 /// Stops the NimsForest process `pid` like [`stop_nimsforest`] once it has finished its work. Returns immediately, and
 /// does nothing if such a stop is under way. The stop follows even if its cause has passed by then.
-pub(super) fn stop_when_idle(
+pub(crate) fn stop_when_idle(
     supervisor_tx: &DesiredRunSender,
     context: &NodeContext,
     pid: u32,

@@ -3,8 +3,12 @@
 //! NimsForest creates new consumers on `RIVER` at every start and never deletes them. A work queue allows only one
 //! consumer per subject, so the old ones must be deleted first. `decomposer` is kept, because NimsForest would
 //! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`] and [`create_streams`] must hold the lease if
-//! the forest has one, and NimsForest must be held or about to stop. [`super::plan`] and the step `engine` ensure
+//! the forest has one, and NimsForest must be held or about to stop. [`super::failover::plan`] and the step `engine` ensure
 //! this.
+
+pub(super) mod leader_evacuation;
+pub(crate) mod output_leaders;
+pub(crate) mod stream_status;
 
 use std::time::Duration;
 
@@ -19,7 +23,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::nimsforest::stream_status::StreamStatus;
+use super::streams::stream_status::StreamStatus;
 
 pub use forest_core::streams::NIMSFOREST_STREAMS;
 

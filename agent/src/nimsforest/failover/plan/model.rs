@@ -9,8 +9,10 @@ use forest_jetstream::system::MetaGroupMember;
 use proptest::prelude::*;
 
 use super::*;
-use crate::nimsforest::down_nodes::{OVERDUE_LEASE_AGE, PRESUMED_DOWN_PERIOD};
-use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, LeaseWrite, StoredLeaderLease};
+use crate::nimsforest::failover::down_nodes::{OVERDUE_LEASE_AGE, PRESUMED_DOWN_PERIOD};
+use crate::nimsforest::failover::lease::{
+    LEASE_RENEWAL_INTERVAL, LeaderLeaseTracker, LeaseWrite, StoredLeaderLease,
+};
 use forest_core::streams::HELD;
 
 use crate::nimsforest::streams::{HUMUS, NimsforestDecomposerConsumerState, RIVER, SOIL};

@@ -13,7 +13,7 @@ use forest_jetstream::leadership::{GroupName, GroupReport, LeaderMover};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::streams::{DECOMPOSER, HOLDER_MANAGED_STREAMS, HUMUS, RIVER};
+use super::{DECOMPOSER, HOLDER_MANAGED_STREAMS, HUMUS, RIVER};
 use crate::node::nimsforest::webhooks::{WebhookHandle, WebhookHold};
 
 /// Maximum time for one group. A transfer takes about 20 ms, and the election after a failed one is not awaited.
@@ -24,10 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The stop of a server.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ServerStop<'a> {
-    pub(super) node: &'a str,
+pub(crate) struct ServerStop<'a> {
+    pub(crate) node: &'a str,
     /// The next active node, in a switchover. It is preferred as a leader.
-    pub(super) successor: Option<&'a str>,
+    pub(crate) successor: Option<&'a str>,
 }
 
 /// Moves the leaders off the server that stops, all at once. NimsForest must be idle, and
@@ -35,7 +35,7 @@ pub(super) struct ServerStop<'a> {
 ///
 /// Only the transfer of `RIVER` can cost a webhook, so it comes last, with webhooks held. They stay held until the result
 /// is dropped.
-pub(super) async fn evacuate_leaders(
+pub(crate) async fn evacuate_leaders(
     nats: &NatsClient,
     leaders: &LeaderMover,
     stop: ServerStop<'_>,
@@ -103,7 +103,7 @@ async fn transfer_once(
 }
 
 /// Returns a follower that keeps running and may lead. There is no time to ask the followers themselves.
-pub(super) fn choose_successor<'a>(report: &'a GroupReport, stop: ServerStop<'_>) -> Option<&'a str> {
+pub(crate) fn choose_successor<'a>(report: &'a GroupReport, stop: ServerStop<'_>) -> Option<&'a str> {
     if report.group.desired.is_some() {
         return None;
     }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use forest_host::supervisor::ChildCommand;
 
+use super::forest_yaml::read_forest_yaml;
 use crate::config::AgentSettings;
-use crate::nimsforest::forest_yaml::read_forest_yaml;
 use crate::node::ObservedShare;
 use crate::servers::engine::launch_options;
 
 /// Returns the text of the file, which is empty if there is none. Returns
 /// `None` if it cannot be read.
-pub(super) async fn read(settings: Arc<AgentSettings>, share: ObservedShare) -> Option<String> {
+pub(crate) async fn read(settings: Arc<AgentSettings>, share: ObservedShare) -> Option<String> {
     let read = move || {
         let command = ChildCommand::new(&settings.engine.binary).cwd(&settings.engine.data_dir);
         let secrets = share.trusted.as_ref().map(|last_read| &last_read.env);

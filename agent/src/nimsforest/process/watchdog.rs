@@ -10,14 +10,14 @@ use forest_core::streams::BUILT_IN_SUBJECTS;
 use forest_jetstream::client::CachedNatsClient;
 use tokio::sync::{mpsc, watch};
 
-use super::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid};
-use super::output_leaders::OutputLeaderKeeper;
 use super::planned_stop::{self, NextStart};
-use super::queue::feeder;
-use super::streams;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::nimsforest::failover::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid};
+use crate::nimsforest::queue::feeder;
+use crate::nimsforest::streams;
+use crate::nimsforest::streams::output_leaders::OutputLeaderKeeper;
 use crate::node::{DesiredRunSender, ObservedNodeState};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ const MISSING_THRESHOLD: u32 = 3;
 const STALL_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Runs until the agent exits. `events` receives the cause of each stop.
-pub(super) async fn run_watchdog(
+pub(crate) async fn run_watchdog(
     mut observed: watch::Receiver<ObservedNodeState>,
     supervisor_tx: DesiredRunSender,
     restarts: PlannedRestartCoordinator,
@@ -74,7 +74,7 @@ pub(super) async fn run_watchdog(
 }
 
 /// Waits until `condition` holds. It never returns once the agent is shutting down.
-pub(super) async fn wait_for(
+pub(crate) async fn wait_for(
     observed: &mut watch::Receiver<ObservedNodeState>,
     condition: impl FnMut(&ObservedNodeState) -> bool,
 ) {

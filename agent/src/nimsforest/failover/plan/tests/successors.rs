@@ -8,8 +8,8 @@ use serde_json::json;
 use super::*;
 use crate::data::stream_inventory::stalled_origins;
 use crate::membership::gate;
-use crate::nimsforest::leader_evacuation::{self, ServerStop};
-use crate::nimsforest::output_leaders;
+use crate::nimsforest::streams::leader_evacuation::{self, ServerStop};
+use crate::nimsforest::streams::output_leaders;
 
 const LAST_SEQ: u64 = 9;
 

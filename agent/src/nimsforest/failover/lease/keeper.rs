@@ -20,7 +20,7 @@ use super::stream::LeaderLeaseStreamClient;
 use super::{HeldNimsforestLeaderLease, LeaderLease, LeaderLeaseTracker, LeaseWrite};
 use crate::config::AgentSettings;
 use crate::host::state_file::StateFileKind;
-use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
+use crate::nimsforest::failover::plan::MIN_NODES_FOR_FAILOVER;
 use crate::node::ObservedNodeState;
 
 /// Interval between checks whether a renewal is due, and between attempts after one has failed.

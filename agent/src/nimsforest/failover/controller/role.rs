@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use tokio::sync::watch;
 
-use crate::nimsforest::fence::nimsforest_pid;
-use crate::nimsforest::lease::{LeaderLeaseState, LeaderLeaseTracker};
-use crate::nimsforest::plan::{
+use crate::nimsforest::failover::fence::nimsforest_pid;
+use crate::nimsforest::failover::lease::{LeaderLeaseState, LeaderLeaseTracker};
+use crate::nimsforest::failover::plan::{
     MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction, NimsforestStopReason, RunningEngineKind,
 };
-use crate::nimsforest::stream_status::StreamStatus;
 use crate::nimsforest::streams::NimsforestStreamAndConsumerState;
+use crate::nimsforest::streams::stream_status::StreamStatus;
 use crate::node::ObservedNodeState;
 use crate::node::nimsforest::role::{DesiredNimsforestRole, NimsforestFailoverStatus};
 

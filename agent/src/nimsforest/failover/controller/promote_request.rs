@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use forest_shared_file::{Clock, SystemClock};
 
-use crate::nimsforest::lease::stream::{LeaderLeaseStreamClient, StoredPromoteRequest};
+use crate::nimsforest::failover::lease::stream::{LeaderLeaseStreamClient, StoredPromoteRequest};
 
 /// Age at which an operator's request to move NimsForest to another node expires. A waiting command repeats its
 /// request, so an older one was left by a killed command.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use forest_core::cluster_record::{NodeLeaveStage, SharedClusterRecord};
 
 use crate::config::AgentSettings;
-use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
+use crate::nimsforest::failover::plan::MIN_NODES_FOR_FAILOVER;
 
 /// The forest's membership, as seen in one iteration of the NimsForest failover controller.
 pub(super) struct ForestMembers {

@@ -35,14 +35,14 @@ use super::plan::{
     FailoverInputs, FailoverWaitReason, MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction,
     NimsforestStopReason, RunningEngineKind, next_failover_action, scale_up_before_start,
 };
-use super::port_discovery::run_port_discovery;
 use super::shutdown::ShutdownHandover;
 use super::stop_preparation::NimsforestStopPreparation;
-use super::streams::{self, NimsforestStreamAndConsumerState};
-use super::watchdog::{run_watchdog, wait_for};
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::membership::planned_restart::PlannedRestartCoordinator;
+use crate::nimsforest::process::port_discovery::run_port_discovery;
+use crate::nimsforest::process::watchdog::{run_watchdog, wait_for};
+use crate::nimsforest::streams::{self, NimsforestStreamAndConsumerState};
 use crate::node::nimsforest::role::{DesiredNimsforestRole, NimsforestFailoverStatus};
 use crate::node::{DesiredRunSender, ObservedNodeState, ProbedClusterState};
 

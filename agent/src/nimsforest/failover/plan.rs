@@ -22,9 +22,9 @@ pub use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_jetstream::mover::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
 use forest_jetstream::system::MetaGroup;
 
-use crate::nimsforest::lease::stream::LEASE_STREAM;
-use crate::nimsforest::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
-use crate::nimsforest::stream_status::StreamStatus;
+use super::lease::stream::LEASE_STREAM;
+use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
+use crate::nimsforest::streams::stream_status::StreamStatus;
 use crate::nimsforest::streams::{HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, SOIL};
 
 /// Number of failed starts of NimsForest after which another node takes over.

@@ -29,13 +29,13 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::internals;
 use super::leader_evacuation::{ServerStop, evacuate_leaders, leads_input};
 use super::stream_status::StreamStatus;
-use super::streams::{self, HUMUS, SOIL};
+use super::{HUMUS, SOIL, fetch_stream};
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::nimsforest::internals;
 use crate::node::ObservedNodeState;
 
 /// The subject on which a standby node announces its stop. The payload is its name. A notice gets no reply, and is a
@@ -59,7 +59,7 @@ const RETRY_DELAY_FACTOR: u32 = 4;
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(30);
 
 /// Places the leaders during one run of NimsForest.
-pub(super) struct OutputLeaderKeeper<'a> {
+pub(crate) struct OutputLeaderKeeper<'a> {
     address: SocketAddr,
     client: CachedNatsClient,
     context: &'a NodeContext,
@@ -72,7 +72,7 @@ pub(super) struct OutputLeaderKeeper<'a> {
 
 impl<'a> OutputLeaderKeeper<'a> {
     /// `address` is the client port of NimsForest's server. `events` receives the cause of each failed attempt.
-    pub(super) fn new(
+    pub(crate) fn new(
         address: SocketAddr,
         context: &'a NodeContext,
         gatherer: &'a StreamInventoryGatherer,
@@ -91,7 +91,7 @@ impl<'a> OutputLeaderKeeper<'a> {
     }
 
     /// Serves a NimsForest that is operational.
-    pub(super) async fn run(mut self) -> ! {
+    pub(crate) async fn run(mut self) -> ! {
         let poller = Poller::without_timeout(CHECK_INTERVAL);
         loop {
             let Err(err) = self.watch_leaders().await;
@@ -221,7 +221,7 @@ impl<'a> OutputLeaderKeeper<'a> {
 
 /// Returns the nodes that should take over as the leader of `stream`, in the order of preference. There are none if the
 /// leader should stay for now, so that NimsForest's input is not paused in vain.
-pub(super) fn list_successors<'a>(
+pub(crate) fn list_successors<'a>(
     stream: &'a StreamStatus,
     active_node: &'a str,
     stopping_node: Option<&str>,
@@ -321,7 +321,7 @@ fn has_replicated_streams(observed: &ObservedNodeState) -> bool {
 async fn fetch_output_streams(nats: &NatsClient) -> NatsResult<Vec<StreamStatus>> {
     let mut outputs = Vec::new();
     for name in [HUMUS, SOIL] {
-        outputs.extend(hedge_request(|| streams::fetch_stream(nats, name)).await?);
+        outputs.extend(hedge_request(|| fetch_stream(nats, name)).await?);
     }
     Ok(outputs)
 }

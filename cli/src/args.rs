@@ -13,7 +13,7 @@ use forest_basics::binary_location::BinaryLocation;
 use forest_basics::id::{ForestId, NodeId};
 use forest_basics::time;
 use forest_basics::version::NatsVersion;
-use forest_core::nimsforest::copies::NimSpec;
+use forest_core::nimsforest::relayed_nim::NimSpec;
 use forest_core::spec::{ANY_NETWORK, HetznerSpec, MAX_FOREST_NAME_LEN, MachineProviderKind};
 
 use crate::error::CliError;

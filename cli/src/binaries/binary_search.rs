@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use forest_basics::reason::Reason;
 use forest_core::nats::quirks::has_known_data_losses;
 
-use crate::binaries::engine_binary::read_binary;
+use crate::binaries::file::read_binary;
 use crate::binaries::{elf, server_version};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;

@@ -13,28 +13,11 @@ use forest_basics::version::NatsVersion;
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::binaries::binary_search::{candidate_paths, runs_on_linux};
 use crate::binaries::download::MAX_DOWNLOAD_BYTES;
+use crate::binaries::file::read_binary;
 use crate::binaries::nats_release::NIMSFOREST_VERSION;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::binaries::server_version::{query_binary_version, require_supported_contents};
 use crate::error::CliError;
-
-/// Reads a binary into memory.
-///
-/// # Errors
-/// Fails with `local_state` if the file cannot be read, and with `usage` if it is larger than any download may be.
-pub(crate) fn read_binary(path: &Path) -> Result<Vec<u8>, CliError> {
-    let read_error = |err| CliError::local_io("read", path, &err);
-    let metadata = std::fs::metadata(path).map_err(read_error)?;
-    let problem = if !metadata.is_file() {
-        "is not a regular file".to_owned()
-    } else if metadata.len() > MAX_DOWNLOAD_BYTES as u64 {
-        format!("exceeds the limit of {} MiB for a binary", MAX_DOWNLOAD_BYTES >> 20)
-    } else {
-        return std::fs::read(path).map_err(read_error);
-    };
-    Err(CliError::usage(format!("{} {problem}", path.display()))
-        .with_next("check that this is the right file"))
-}
 
 /// Checks that `contents` is an engine of this kind with a supported version. The error calls it `source`.
 ///

@@ -5,6 +5,7 @@ pub(crate) mod cache;
 pub mod download;
 pub mod elf;
 pub(crate) mod engine_binary;
+pub(crate) mod file;
 pub mod nats_release;
 mod nimsforest_download;
 pub(crate) mod server_download;

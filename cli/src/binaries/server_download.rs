@@ -7,7 +7,7 @@ use forest_basics::version::NatsVersion;
 use url::Url;
 
 use crate::binaries::download::NETWORK_TIMEOUT;
-use crate::binaries::engine_binary::read_binary;
+use crate::binaries::file::read_binary;
 use crate::binaries::nats_release::{
     self, BASE_URL_VARIABLE, NatsReleaseDownloadError, NatsServerReleaseArchive,
 };

@@ -14,7 +14,8 @@ use crate::binaries::binary_search::{
 };
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::elf::{self, CpuArchitecture};
-use crate::binaries::engine_binary::{self, StandbyServerRequirement, read_binary};
+use crate::binaries::engine_binary::{self, StandbyServerRequirement};
+use crate::binaries::file::read_binary;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};
 use crate::binaries::server_version::query_binary_version;
 use crate::binaries::upgrade_check::is_agent;

@@ -12,7 +12,8 @@ use forest_core::registry::Registry;
 use forest_core::streams::StreamInventory;
 
 use super::server_version::{print_version, query_binary_version, require_supported_contents};
-use crate::binaries::engine_binary::{StandbyServerRequirement, read_binary};
+use crate::binaries::engine_binary::StandbyServerRequirement;
+use crate::binaries::file::read_binary;
 use crate::error::CliError;
 use crate::transport::probe::{NodeProbeAddress, NodeProbeResult};
 

@@ -14,8 +14,8 @@ use forest_core::signed_document::ForestDocument;
 
 use crate::error::CliError;
 use crate::machines::context::{CliCommandContext, ForestAccess};
-use crate::machines::dispatch::share_of;
 use crate::machines::new_operators::follow_new_operators;
+use crate::machines::shares::share_of;
 use crate::sanitize;
 use crate::ui::table::shorten;
 use crate::ui::{CommandResult, Text};

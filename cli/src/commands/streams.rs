@@ -139,7 +139,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::ui::terminal::assert_terminals_match_golden_file;
+    use crate::ui::text::assert_terminals_match_golden_file;
 
     const NODES: [&str; 3] = ["grove-node-1", "grove-node-2", "grove-node-3"];
 

@@ -12,7 +12,7 @@ use forest_core::rpc::Upgrade;
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::elf::{self, CpuArchitecture};
-use crate::binaries::engine_binary::read_binary;
+use crate::binaries::file::read_binary;
 use crate::binaries::server_download::NatsServerDownloader;
 use crate::binaries::set::{BinaryWithSource, NodeBinarySet, TargetPlatform};
 use crate::config::EngineBinarySelectionConfig;

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use crate::clients::https_urls::identifier_addresses;
 use crate::clients::url_check::automatic_certificate::verify_handshakes;
 use crate::error::CliError;
-use crate::execute::client_addresses::publish_addresses;
+use crate::execute::dns::publish_addresses;
 use crate::execute::{Executor, load_balancer};
 use crate::machines::ssh::destination_without_public_address;
 use crate::observe::members::{Absence, MemberGap, MemberWait};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use forest_basics::id::NodeId;
 use forest_core::rpc::ListClients;
 
+use super::dns::{publish_addresses, wait_for_resolvers};
 use super::{Executor, load_balancer};
 use crate::error::CliError;
 use crate::machines::services::ManagedHostnames;
@@ -83,19 +84,6 @@ pub(super) async fn assess_clients(executor: &Executor<'_>, plan: &mut Plan) -> 
     })
 }
 
-/// Publishes the active members and withdraws the `withdrawn` ones. Returns the time for which clients may still use
-/// the earlier records.
-pub(super) async fn publish_addresses(
-    executor: &Executor<'_>,
-    withdrawn: &[NodeId],
-) -> Result<Duration, CliError> {
-    let has_hostnames = !executor.document.spec.clients.hostnames.is_empty();
-    match &executor.forest.provider.services.dns {
-        Some(dns) if has_hostnames => dns.publish(&executor.forest.record, withdrawn).await,
-        _ => Ok(Duration::ZERO),
-    }
-}
-
 /// Withdraws `nodes`, and lets those that are running serve clients until no resolver has their addresses. A resumed
 /// command waits again, because it cannot know when the records were removed.
 pub(super) async fn withdraw_addresses(
@@ -119,16 +107,4 @@ pub(super) async fn withdraw_addresses(
         }
     }
     Ok(())
-}
-
-/// Waits for the `ttl` of records, and shows the `change` to them as the progress of `subject`.
-#[expect(clippy::disallowed_methods, reason = "the caches of resolvers cannot be observed")]
-pub(super) async fn wait_for_resolvers(
-    subject: &str,
-    change: &str,
-    ttl: Duration,
-    progress: &mut ProgressReporter,
-) {
-    progress.set_status(subject, &format!("{change}; waiting {} s for caches to expire", ttl.as_secs()));
-    tokio::time::sleep(ttl).await;
 }

@@ -21,7 +21,8 @@ use futures::future::join_all;
 use serde_json::Value;
 
 use super::Executor;
-use super::client_addresses::{publish_addresses, wait_for_resolvers};
+use super::dns::publish_addresses;
+use super::dns::wait_for_resolvers;
 use crate::error::CliError;
 use crate::machines::load_balancer::LoadBalancers;
 use crate::plan::summary::ChangeAction;

@@ -25,6 +25,7 @@ mod client_addresses;
 mod commit;
 mod data_guard;
 mod delivery;
+mod dns;
 mod file_history;
 mod load_balancer;
 pub(crate) mod logins;
@@ -277,7 +278,7 @@ impl<'a> Executor<'a> {
             ExecutionStep::PrepareValidation => certificates::prepare_validation(self, &plan.document).await,
             ExecutionStep::SignTarget => self.sign_target(plan).await?,
             ExecutionStep::Run(operation) => self.run(operation).await?,
-            ExecutionStep::PublishAddresses => _ = client_addresses::publish_addresses(self, &[]).await?,
+            ExecutionStep::PublishAddresses => _ = dns::publish_addresses(self, &[]).await?,
             ExecutionStep::AwaitNimsforest => {
                 nimsforest::await_nimsforest(self, NimsforestGoal::Working, &mut ui.progress()).await?;
             }
@@ -366,7 +367,7 @@ impl<'a> Executor<'a> {
                 if !was_planting || self.options.spec_source.is_none() {
                     certificates::await_new_certificates(self, &start.nodes, progress).await;
                 }
-                client_addresses::publish_addresses(self, &[]).await?;
+                dns::publish_addresses(self, &[]).await?;
                 load_balancer::await_service(self, &[], progress).await?;
             }
             _ => {}
@@ -472,7 +473,7 @@ impl<'a> Executor<'a> {
         if plan.operations.is_empty() {
             self.sign(|document| document.clone_from(&plan.document)).await?;
             // A node that stays after all gets its DNS records back.
-            return client_addresses::publish_addresses(self, &[]).await.map(drop);
+            return dns::publish_addresses(self, &[]).await.map(drop);
         }
 
         self.inputs.new_binaries = None;

@@ -15,7 +15,8 @@ use forest_core::signed_document::MemberState;
 use forest_core::streams::InventoryCompleteness;
 
 use crate::error::CliError;
-use crate::execute::client_addresses::{publish_addresses, withdraw_addresses};
+use crate::execute::client_addresses::withdraw_addresses;
+use crate::execute::dns::publish_addresses;
 use crate::execute::replacement::RemovalMode;
 use crate::execute::{Executor, replacement};
 use crate::observe::node_result::NodeResultStatus;

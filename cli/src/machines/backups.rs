@@ -9,7 +9,8 @@ use forest_basics::version::NatsVersion;
 use forest_core::backup_location::BackupId;
 
 use super::context::CliCommandContext;
-use super::dispatch::{open_local_provider, share_of};
+use super::shares::open_local_provider;
+use super::shares::share_of;
 use crate::binaries::binary_search::candidate_paths;
 use crate::binaries::cache::ArtifactCache;
 use crate::binaries::server_download::NatsServerDownloader;

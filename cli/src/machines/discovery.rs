@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::error::CliError;
 use crate::machines::shutdown::ForestShutdown;
-use crate::machines::{Machines, NodeMachine, Provider, unmanaged};
+use crate::machines::{Machines, NodeMachine, Provider};
 use crate::record::{ForestRecord, node_number};
 use crate::transport::Transport;
 use crate::transport::hosts::{ProviderReportedAddress, ProviderReportedAddresses};
@@ -117,7 +117,7 @@ impl<'a> LocatedForest<'a> {
         provider.http().trust_forest(provider.registry_client(), &record.id);
         let nodes = match &provider.machines {
             Some(machines) => machines.list(registry, &record).await,
-            None => unmanaged::list(registry, &record),
+            None => list_registered(registry, &record),
         };
         Self { provider, record, nodes }
     }
@@ -314,4 +314,21 @@ impl<'a> LocatedForest<'a> {
             CliError::new(Reason::AgentUnreachable, message).or_next(next)
         })
     }
+}
+
+/// Finds the nodes of a forest without a provider at the addresses that they have registered.
+fn list_registered(registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult {
+    let entries = registry.entries(&record.id);
+    let mut targets = Vec::new();
+    let mut absent = Vec::new();
+    for node in &record.members {
+        match NodeProbeAddress::from_entries(&entries, node) {
+            Some(target) => targets.push(target),
+            None => absent.push(NodeWithoutAddress {
+                node_id: node.to_string(),
+                error: "the node has not registered a valid address".to_owned(),
+            }),
+        }
+    }
+    NodeDiscoveryResult { targets, absent, ..NodeDiscoveryResult::default() }
 }

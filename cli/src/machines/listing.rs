@@ -7,8 +7,9 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::context::{CliCommandContext, open_configured_registry};
-use super::dispatch::{open_local_provider, share_of};
 use super::services::LocalProcesses as _;
+use super::shares::open_local_provider;
+use super::shares::share_of;
 use super::shutdown::ForestShutdown;
 use super::ssh::share::{self, built_in_forests};
 use crate::config::{locate_config, registry};

@@ -19,6 +19,7 @@ pub mod name_generator;
 pub(crate) mod new_operators;
 pub mod plant_preview;
 pub(crate) mod services;
+pub(crate) mod shares;
 pub mod shutdown;
 pub(crate) mod spec_file;
 pub mod ssh;

@@ -8,8 +8,10 @@ use forest_core::spec::ForestSpec;
 use futures::FutureExt as _;
 
 use super::context::{CliCommandContext, open_configured_registry};
-use super::dispatch::{open_local_provider, open_share_of, share_of};
 use super::listing::find_forest;
+use super::shares::open_local_provider;
+use super::shares::open_share_of;
+use super::shares::share_of;
 use super::ssh::share::{self, DiscoveredForest, built_in_forests, discover};
 use crate::config;
 use crate::error::CliError;

@@ -6,7 +6,6 @@ use forest_basics::reason::Reason;
 use forest_core::registry::Registry;
 
 use super::context::{ForestAccess, OpenedForest};
-use super::discovery::{NodeDiscoveryResult, NodeWithoutAddress};
 use super::services::ProviderServices;
 use super::{Provider, unmanaged_forest_error};
 use crate::error::CliError;
@@ -42,21 +41,4 @@ pub(super) fn open(
         http: NodeProbeHttpClient::new()?,
     };
     Ok(OpenedForest { provider, registry, record })
-}
-
-/// Finds the nodes at the addresses that they have registered.
-pub(super) fn list(registry: &Registry, record: &ForestRecord) -> NodeDiscoveryResult {
-    let entries = registry.entries(&record.id);
-    let mut targets = Vec::new();
-    let mut absent = Vec::new();
-    for node in &record.members {
-        match NodeProbeAddress::from_entries(&entries, node) {
-            Some(target) => targets.push(target),
-            None => absent.push(NodeWithoutAddress {
-                node_id: node.to_string(),
-                error: "the node has not registered a valid address".to_owned(),
-            }),
-        }
-    }
-    NodeDiscoveryResult { targets, absent, ..NodeDiscoveryResult::default() }
 }

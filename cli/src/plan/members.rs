@@ -13,7 +13,7 @@ use crate::args::nth_node_id;
 use crate::error::CliError;
 use crate::machines::{NodeMachine, unwiped_disk_note};
 use crate::observe::state::{ObservedForest, ObservedNode};
-use crate::plan::overview::NEW_NODE;
+use crate::plan::summary::overview::NEW_NODE;
 use crate::plan::summary::{ChangeAction, ChangeTopic, PlannedChange};
 use crate::plan::{NodeRemoval, NodeStart, Operation, Planner, Target};
 use crate::record::node_number;

@@ -33,7 +33,6 @@ mod old_agents;
 mod old_leaf_nodes;
 mod open_webhooks;
 mod operation;
-mod overview;
 mod ports;
 mod private_port;
 mod repair;

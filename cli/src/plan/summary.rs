@@ -1,13 +1,15 @@
 //! The description of a plan, as text and as JSON. Every command that changes a forest shows it.
 
+pub(super) mod overview;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use forest_core::streams::{DataSafetyPlan, format_short_name_list, max_list_len};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use self::overview::NewForestOverview;
 use super::client_effects::ClientEffects;
-use super::overview::NewForestOverview;
 use crate::machines::plant_preview::{CloudServerOffer, NetAndGrossPrice, PlannedMachineInstall};
 use crate::ui::table::Table;
 use crate::ui::{Text, pluralize};

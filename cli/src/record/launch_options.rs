@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use forest_basics::sanitize;
 use forest_basics::secret::Secret;
-use forest_core::nimsforest::copies::NimSpec;
+use forest_core::nimsforest::relayed_nim::NimSpec;
 use forest_core::spec::engine_files::EngineFiles;
 use serde::{Deserialize, Serialize};
 

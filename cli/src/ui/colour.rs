@@ -32,5 +32,10 @@ impl Colour {
 
 /// Returns whether `stream` supports colour and the user has not disabled it (<https://no-color.org>).
 pub(super) fn is_enabled(stream: &impl IsTerminal, env: &EnvironmentVariables) -> bool {
-    super::terminal::takes_escapes(stream, env) && env.get("NO_COLOR").is_none()
+    takes_escapes(stream, env) && env.get("NO_COLOR").is_none()
+}
+
+/// Returns whether `stream` is a terminal that understands escape sequences, which colours and spinners need.
+pub(super) fn takes_escapes(stream: &impl IsTerminal, env: &EnvironmentVariables) -> bool {
+    stream.is_terminal() && env.get("TERM").is_some_and(|term| term != "dumb")
 }

@@ -9,7 +9,7 @@ pub mod progress;
 pub(crate) mod suggestions;
 pub(crate) mod table;
 pub(crate) mod terminal;
-mod text;
+pub(crate) mod text;
 pub(crate) mod warnings;
 pub(crate) mod wrap;
 
@@ -144,7 +144,7 @@ impl Ui {
             verbose: global.verbose > 0,
             logs_requests,
             stderr_is_terminal: io::stderr().is_terminal(),
-            stderr_takes_escapes: terminal::takes_escapes(&io::stderr(), env),
+            stderr_takes_escapes: colour::takes_escapes(&io::stderr(), env),
             stdout_has_colour: colour::is_enabled(&io::stdout(), env),
             spinners: SharedSpinners::default(),
             interrupt_state: CtrlCHandlerState::new(args),

@@ -10,7 +10,6 @@ pub(crate) use forest_core::streams::or_dash;
 use super::colour::Colour;
 use super::pluralize;
 use super::terminal::Layout;
-use super::text::Text;
 use super::wrap::{wrap, wrap_after};
 use crate::sanitize;
 
@@ -59,20 +58,16 @@ impl Table {
         Self { key_columns: count, ..self }
     }
 
+    /// Drops the rows that would make the table too long, and returns their number.
+    pub(super) fn truncate(&mut self) -> usize {
+        let omitted = self.rows.len().saturating_sub(max_list_len());
+        self.rows.truncate(max_list_len());
+        omitted
+    }
+
     /// Declares that the column with this `heading` has statuses, such as `pass`.
     pub(crate) fn with_status(self, heading: &'static str) -> Self {
         Self { status: Some(heading), ..self }
-    }
-
-    /// Returns the table, with a count in place of the rows that would make it too long.
-    pub(crate) fn shortened(mut self) -> Text {
-        let omitted = self.rows.len().saturating_sub(max_list_len());
-        self.rows.truncate(max_list_len());
-        let mut text = Text::from(self);
-        if omitted > 0 {
-            text.push(format!("and {omitted} more, which -v shows"));
-        }
-        text
     }
 
     /// Renders the table for the terminal, or in full if there is none.

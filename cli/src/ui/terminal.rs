@@ -6,8 +6,6 @@ use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::colour::Colour;
-#[cfg(test)]
-use super::text::Text;
 use crate::host::environment::EnvironmentVariables;
 
 /// The narrowest terminal to which text is fitted. A serial console reports a width of 0.
@@ -50,11 +48,6 @@ pub(super) fn set_stderr_colour(has_colour: bool) {
     STDERR_HAS_COLOUR.store(has_colour, Ordering::Relaxed);
 }
 
-/// Returns whether `stream` is a terminal that understands escape sequences, which colours and spinners need.
-pub(super) fn takes_escapes(stream: &impl IsTerminal, env: &EnvironmentVariables) -> bool {
-    stream.is_terminal() && env.get("TERM").is_some_and(|term| term != "dumb")
-}
-
 /// Returns the number of columns of `stream`, or `None` if it is no terminal. A pipe gets whole lines, so that they can be
 /// searched.
 pub(crate) fn width_of(stream: impl AsFd) -> Option<usize> {
@@ -65,17 +58,3 @@ pub(crate) fn width_of(stream: impl AsFd) -> Option<usize> {
 /// The widths of a phone's terminal and of a small window.
 #[cfg(test)]
 pub(crate) const TESTED_WIDTHS: [usize; 2] = [45, 80];
-
-/// Compares `text`, at each of the [`TESTED_WIDTHS`], with `tests/golden/NAME.txt`.
-#[cfg(test)]
-#[track_caller]
-pub(crate) fn assert_terminals_match_golden_file(name: &str, text: &Text) {
-    let at_width = |width| {
-        let ruler = format!("{:-<width$}", format!("-- {width} columns "));
-        format!("{ruler}\n{}\n", text.render(Layout::of_width(width)).trim_end())
-    };
-    crate::golden::assert_text_matches_golden_file(
-        &format!("{name}.txt"),
-        &TESTED_WIDTHS.map(at_width).join("\n"),
-    );
-}

@@ -148,6 +148,18 @@ impl<S: AsRef<str>> From<S> for Text {
     }
 }
 
+impl Table {
+    /// Returns the table, with a count in place of the rows that would make it too long.
+    pub(crate) fn shortened(mut self) -> Text {
+        let omitted = self.truncate();
+        let mut text = Text::from(self);
+        if omitted > 0 {
+            text.push(format!("and {omitted} more, which -v shows"));
+        }
+        text
+    }
+}
+
 impl From<Table> for Text {
     fn from(table: Table) -> Self {
         Self(vec![Line::Table(table)])
@@ -164,6 +176,20 @@ impl<T: Into<Self>> FromIterator<T> for Text {
     fn from_iter<I: IntoIterator<Item = T>>(texts: I) -> Self {
         Self(texts.into_iter().flat_map(|text| text.into().0).collect())
     }
+}
+
+/// Compares `text`, at each of the [`super::terminal::TESTED_WIDTHS`], with `tests/golden/NAME.txt`.
+#[cfg(test)]
+#[track_caller]
+pub(crate) fn assert_terminals_match_golden_file(name: &str, text: &Text) {
+    let at_width = |width| {
+        let ruler = format!("{:-<width$}", format!("-- {width} columns "));
+        format!("{ruler}\n{}\n", text.render(Layout::of_width(width)).trim_end())
+    };
+    crate::golden::assert_text_matches_golden_file(
+        &format!("{name}.txt"),
+        &super::terminal::TESTED_WIDTHS.map(at_width).join("\n"),
+    );
 }
 
 #[cfg(test)]

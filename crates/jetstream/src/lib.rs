@@ -18,6 +18,7 @@ pub mod monitor;
 pub mod mover;
 pub mod mqtt;
 pub mod observer;
+mod oldest_server;
 pub mod peer_remove;
 pub mod sequence_gap;
 pub mod snapshot;

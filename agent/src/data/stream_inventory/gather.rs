@@ -12,24 +12,25 @@ use forest_jetstream::api::BOOTSTRAP_STREAM;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use forest_jetstream::monitor::MonitoringClient;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
+use serde_json::Value;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use super::listing::{MAX_CONCURRENT_LISTINGS, list_consumers, without_consumers};
+use super::timeouts::{PHASE_TIMEOUT, within_timeout};
 use crate::context::NodeContext;
 use crate::servers::engine::EngineProperties;
 use crate::servers::engine::store::meta_log::MetaGroupLog;
 
-/// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds
-/// in which the health server has to respond.
-pub(super) const PHASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for reading the servers during a failover, which goes on without the reports that are late.
 const REPLICA_READING_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between the two readings that confirm unequal counts or failed jobs. Followers apply a change within milliseconds.
 const SECOND_READING_DELAY: Duration = Duration::from_millis(500);
 /// Timeout for reading the meta group's log from the local disk.
 const META_LOG_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for counting the consumers, after which they are listed.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for which an inventory is reused, so that many callers put no more load on the servers than one.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
@@ -280,10 +281,46 @@ async fn pause_between_readings() {
     sleep(SECOND_READING_DELAY).await;
 }
 
-pub(super) async fn within_timeout<T>(requests: impl Future<Output = NatsResult<T>>) -> NatsResult<T> {
-    timeout(PHASE_TIMEOUT, requests).await.unwrap_or_else(|_| Err(timed_out()))
-}
+impl StreamInventoryGatherer {
+    /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
+    async fn list_streams(&self) -> NatsResult<(NatsClient, Vec<String>)> {
+        let nats = self.connect().await?;
+        let names = nats.stream_names().await?;
+        Ok((nats, names))
+    }
 
-pub(super) fn timed_out() -> NatsServerRequestError {
-    NatsServerRequestError::new("the stream inventory", NatsRequestErrorCause::TimedOut(PHASE_TIMEOUT))
+    /// Returns whether `responses` are known to have every consumer of the `streams`, which saves one listing per stream.
+    async fn runs_all_consumers(
+        &self,
+        nats: &NatsClient,
+        streams: &[String],
+        responses: &StreamServerResponses,
+    ) -> bool {
+        // One batch of listings takes less time than this check.
+        if streams.len() <= MAX_CONCURRENT_LISTINGS {
+            return false;
+        }
+
+        let check = async {
+            for (account, running) in responses.count_consumers(streams)? {
+                let nats = nats.in_account(&account).await.ok()?;
+                // The meta leader also counts a consumer that failed to load (measured with 2.12.8 and 2.15.1).
+                if nats.jetstream_request("INFO", &Value::Null).await.ok()?["consumers"] != running {
+                    return None;
+                }
+            }
+
+            // A consumer that a client has just deleted could make up for a missing one in those counts.
+            let reader = self.connect_reader().await.ok()?;
+            let peers = self.context.observed.borrow().share.peers();
+            let mut checks = vec![reader.check_assignments(None)];
+            for peer in &peers.peers {
+                checks.push(reader.check_assignments(Some(peer)));
+            }
+            let results = try_join_all(checks).await.ok()?;
+            Some(results.iter().all(|details| details.errors.is_empty()))
+        };
+
+        timeout(COUNT_TIMEOUT, check).await == Ok(Some(true))
+    }
 }

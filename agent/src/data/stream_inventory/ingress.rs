@@ -10,7 +10,8 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::gather::{StreamInventoryGatherer, within_timeout};
+use super::gather::StreamInventoryGatherer;
+use super::timeouts::within_timeout;
 use crate::servers::ingress::{ingress_monitor_address, ingress_server_name};
 
 /// Timeout for asking a server whether it serves MQTT. One that does not answer is not counted.

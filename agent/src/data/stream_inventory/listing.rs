@@ -13,56 +13,11 @@ use futures::future::{join_all, try_join_all};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::gather::{PHASE_TIMEOUT, StreamInventoryGatherer, timed_out};
+use super::timeouts::PHASE_TIMEOUT;
+use super::timeouts::timed_out;
 
-/// Timeout for counting the consumers, after which they are listed.
-const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Number of `CONSUMER.NAMES` requests that are in flight at once.
 pub(super) const MAX_CONCURRENT_LISTINGS: usize = 32;
-
-impl StreamInventoryGatherer {
-    /// Asks the meta leader for the names of all streams, and returns them with the connection that was used.
-    pub(super) async fn list_streams(&self) -> NatsResult<(NatsClient, Vec<String>)> {
-        let nats = self.connect().await?;
-        let names = nats.stream_names().await?;
-        Ok((nats, names))
-    }
-
-    /// Returns whether `responses` are known to have every consumer of the `streams`, which saves one listing per stream.
-    pub(super) async fn runs_all_consumers(
-        &self,
-        nats: &NatsClient,
-        streams: &[String],
-        responses: &StreamServerResponses,
-    ) -> bool {
-        // One batch of listings takes less time than this check.
-        if streams.len() <= MAX_CONCURRENT_LISTINGS {
-            return false;
-        }
-
-        let check = async {
-            for (account, running) in responses.count_consumers(streams)? {
-                let nats = nats.in_account(&account).await.ok()?;
-                // The meta leader also counts a consumer that failed to load (measured with 2.12.8 and 2.15.1).
-                if nats.jetstream_request("INFO", &Value::Null).await.ok()?["consumers"] != running {
-                    return None;
-                }
-            }
-
-            // A consumer that a client has just deleted could make up for a missing one in those counts.
-            let reader = self.connect_reader().await.ok()?;
-            let peers = self.context.observed.borrow().share.peers();
-            let mut checks = vec![reader.check_assignments(None)];
-            for peer in &peers.peers {
-                checks.push(reader.check_assignments(Some(peer)));
-            }
-            let results = try_join_all(checks).await.ok()?;
-            Some(results.iter().all(|details| details.errors.is_empty()))
-        };
-
-        timeout(COUNT_TIMEOUT, check).await == Ok(Some(true))
-    }
-}
 
 pub(super) fn without_consumers(streams: Vec<String>) -> AssignedStreams {
     AssignedStreams::Listed(streams.into_iter().map(|name| (name, Vec::new())).collect())

@@ -15,6 +15,7 @@ mod sequence_comparison;
 mod server_reader;
 pub(crate) mod stalled_origins;
 mod suspect_leaders;
+mod timeouts;
 
 pub use gather::{LocalServerConnections, StreamInventoryGatherer};
 pub use monitor::{StreamHealthReceiver, run_stream_monitor};

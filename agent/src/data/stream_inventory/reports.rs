@@ -10,7 +10,9 @@ use forest_jetstream::system;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::gather::{StreamInventoryGatherer, timed_out, within_timeout};
+use super::gather::StreamInventoryGatherer;
+use super::timeouts::timed_out;
+use super::timeouts::within_timeout;
 use crate::node::NodeStatus;
 
 /// Timeout for a server whose machine is reported as down. Its route lingers for 15 s or more. It is still asked, because

@@ -12,7 +12,8 @@ use forest_jetstream::monitor::MonitoringClient;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::gather::{PHASE_TIMEOUT, StreamInventoryGatherer};
+use super::gather::StreamInventoryGatherer;
+use super::timeouts::PHASE_TIMEOUT;
 use crate::config::AgentSettings;
 use crate::servers::engine::EngineProperties;
 

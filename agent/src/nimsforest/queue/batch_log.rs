@@ -5,7 +5,7 @@ use std::time::Duration;
 use forest_host::supervisor::LogRotationHold;
 use tokio::time::Instant;
 
-use super::feeder::FedProcess;
+use super::fed_process::FedProcess;
 use crate::host::state_file::StateFileKind;
 use crate::nimsforest::internals::trail::Trail;
 use crate::node::nimsforest::ledger::EventId;

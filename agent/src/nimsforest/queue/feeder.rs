@@ -18,6 +18,7 @@ use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
+use super::fed_process::{Completion, FedProcess};
 use super::nim_relay::NimRelay;
 use super::running_tree::RunningTree;
 use super::tree::TreeFeeder;
@@ -37,42 +38,9 @@ use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between checks for new trees, which NimsForest's management API can add, and between rounds of upkeep.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for which the assumptions about NimsForest's internals may fail before events are fed without them.
-const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval at which they are checked again after that. The cause may have been an overloaded machine.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum time for which events wait for the stored ledger.
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The way in which the end of an event's work is found.
-#[derive(Clone)]
-pub(super) enum Completion {
-    /// That is not known yet.
-    Unknown,
-    Observed(Arc<Sampler>),
-    /// This build of NimsForest cannot be observed, so the work counts as ended once its log shows all outcomes.
-    Logged,
-}
-
-/// The state that the feeders of all trees share.
-pub(super) struct FedProcess<'a> {
-    pub(super) pid: u32,
-    pub(super) context: &'a NodeContext,
-    /// A connection to NimsForest's own server.
-    pub(super) nats: NatsClient,
-    pub(super) queue: EventQueueHandle,
-    pub(super) completion: watch::Sender<Completion>,
-    pub(super) wiring: Wiring,
-    pub(super) turns: Turns,
-    /// The nims that have copies, by their labels.
-    pub(super) relays: BTreeMap<String, NimRelay>,
-    /// Number of copies that are working on a leaf.
-    pub(super) open_calls: AtomicUsize,
-    pub(super) log_filter: ChildLogFilter,
-    /// Whether the store has room for finished events.
-    has_room_for_history: AtomicBool,
-}
 
 /// Feeds the operational NimsForest process `pid`, whose client port is `address`.
 pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: &NodeContext) -> ! {
@@ -112,7 +80,6 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
         completion: watch::Sender::new(Completion::Unknown),
         turns: Turns::new(&wiring),
         wiring,
-        relays,
         open_calls: AtomicUsize::new(0),
         log_filter: nimsforest.log_filter,
         has_room_for_history: AtomicBool::new(true),
@@ -126,10 +93,10 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
     };
     let feed_trees = async {
         let _ = timeout(LEDGER_TIMEOUT, loaded).await;
-        process.feed_trees(config.as_ref()).await
+        process.feed_trees(&relays, config.as_ref()).await
     };
     let mut foreign_leaves: FuturesUnordered<_> =
-        process.relays.values().map(|relay| relay.serve_foreign_leaves(&process)).collect();
+        relays.values().map(|relay| relay.serve_foreign_leaves(&process)).collect();
     tokio::select! {
         Some(never) = foreign_leaves.next() => never,
         never = process.check_assumptions() => never,
@@ -139,48 +106,7 @@ pub(in crate::nimsforest) async fn feed(pid: u32, address: SocketAddr, context: 
 }
 
 impl FedProcess<'_> {
-    pub(super) fn keeps_history(&self) -> bool {
-        self.has_room_for_history.load(Ordering::Relaxed)
-    }
-
-    /// Returns how the end of NimsForest's work is found, once that is known.
-    pub(super) async fn wait_for_completion(&self) -> anyhow::Result<Completion> {
-        Ok(self.completion.subscribe().wait_for(|it| !matches!(it, Completion::Unknown)).await?.clone())
-    }
-
-    /// Has the assumptions about NimsForest checked again if `err` says that its connection is a new one.
-    pub(super) fn check_connection(&self, err: &anyhow::Error) {
-        if err.is::<ConnectionLost>() {
-            self.completion.send_replace(Completion::Unknown);
-        }
-    }
-
-    /// Sets [`Self::completion`] whenever it is unknown, and keeps trying to observe a NimsForest that could not be.
-    async fn check_assumptions(&self) -> ! {
-        let connect = || Sampler::connect(&self.nats, self.context.settings.listen.monitor);
-        loop {
-            let mut result = Poller::new(FIRST_CHECK_TIMEOUT, RETRY_INTERVAL).until(connect).await;
-            let sampler = loop {
-                match result {
-                    Ok(sampler) => break sampler,
-                    Err(err) => {
-                        self.queue.set_risk(Some(format!("the agent cannot follow its work: {err:#}")));
-                    }
-                }
-                self.completion.send_replace(Completion::Logged);
-                Poller::without_timeout(RECHECK_INTERVAL).pause().await;
-                result = connect().await;
-            };
-
-            self.queue.set_risk(None);
-            self.completion.send_replace(Completion::Observed(Arc::new(sampler)));
-            // The wait cannot fail, because `self` keeps the channel open.
-            let _ =
-                self.completion.subscribe().wait_for(|it| matches!(it, Completion::Unknown)).await.map(drop);
-        }
-    }
-
-    async fn feed_trees(&self, config: Option<&ForestYaml>) -> ! {
+    async fn feed_trees(&self, relays: &BTreeMap<String, NimRelay>, config: Option<&ForestYaml>) -> ! {
         let mut upkeep = QueueUpkeep::new(&self.nats, &self.queue, config);
 
         let mut known_observers = BTreeSet::new();
@@ -202,6 +128,7 @@ impl FedProcess<'_> {
                     let reach = self.wiring.reach(&filter);
                     let tree = RunningTree {
                         process: self,
+                        relays,
                         reach,
                         filter: filter.clone(),
                         inbox,

@@ -15,15 +15,16 @@
 mod batch_log;
 pub(crate) mod conversion;
 pub(crate) mod exits;
+mod fed_process;
 pub(super) mod feeder;
 pub(super) mod history;
 pub(crate) mod holding;
 mod lanes;
+mod leaf;
 pub(crate) mod logged_failures;
 mod nim_relay;
 pub(crate) mod operator;
 pub(super) mod parked;
-mod relayed_work;
 mod running_tree;
 pub(super) mod store;
 mod tree;

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use async_nats::{Message, Subscriber};
 use forest_basics::wait::Poller;
-use forest_core::nimsforest::copies::{NimCopy, RelayedNim};
+use forest_core::nimsforest::relayed_nim::NimCopy;
+use forest_core::nimsforest::relayed_nim::RelayedNim;
 use forest_jetstream::client::NatsClient;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -19,9 +20,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::batch_log::BatchLog;
-use super::feeder::{Completion, FedProcess};
+use super::fed_process::Completion;
+use super::fed_process::FedProcess;
 use super::lanes::{Lanes, Ticket};
-use super::tree::Leaf;
+use super::leaf::Leaf;
 use crate::nimsforest::internals::trail::{self, Verdict};
 
 /// Interval at which the log is searched for the failure of a copy, and at which a copy that may be busy is checked.

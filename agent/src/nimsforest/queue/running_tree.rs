@@ -1,5 +1,8 @@
 //! Hands batches to a tree of the running NimsForest, and follows their work in its log and its goroutines.
 
+mod relayed_work;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -14,10 +17,13 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::batch_log::BatchLog;
-use super::feeder::{Completion, FedProcess};
+use super::fed_process::Completion;
+use super::fed_process::FedProcess;
+use super::leaf::Leaf;
+use super::nim_relay::NimRelay;
 use super::store::{EventStore, StoredEvent};
-use super::tree::{Attempt, Leaf, Pace, RESCAN_INTERVAL, Tree};
-use super::{NOTICE_PREFIX, QUEUED_PREFIX, history, parked, relayed_work};
+use super::tree::{Attempt, Pace, RESCAN_INTERVAL, Tree};
+use super::{NOTICE_PREFIX, QUEUED_PREFIX, history, parked};
 use crate::nimsforest::internals::completion::{CompletionTracker, WorkStatus};
 use crate::nimsforest::internals::trail::{Trail, Verdict};
 use crate::nimsforest::internals::wiring::{MAX_BATCH_SIZE, Reach};
@@ -39,6 +45,8 @@ const MIN_LOG_ROOM_BYTES: u64 = 1 << 20;
 
 pub(super) struct RunningTree<'a> {
     pub(super) process: &'a FedProcess<'a>,
+    /// The nims that have copies, by their labels.
+    pub(super) relays: &'a BTreeMap<String, NimRelay>,
     pub(super) reach: Reach,
     /// The subjects that the tree watches.
     pub(super) filter: String,
@@ -258,7 +266,8 @@ impl<'a> Work<'a> {
 
     /// Returns the leaves that the finished work has published for relayed nims, and adds them to `trail`.
     async fn take_relayed_leaves(self, trail: &mut Trail<'_>) -> anyhow::Result<Vec<Leaf>> {
-        let FedProcess { relays, nats, .. } = self.tree.process;
+        let relays = self.tree.relays;
+        let nats = &self.tree.process.nats;
         let is_reached = |label: &str| {
             self.reach.stages().is_empty()
                 || self.reach.subscribers().iter().any(|stage| stage.label == label)

@@ -21,6 +21,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::leaf::Leaf;
 use super::nim_relay::ReservedCopy;
 use super::store::StoredEvent;
 use crate::nimsforest::internals::trail::Verdict;
@@ -45,15 +46,6 @@ const BATCH_DURATION: Duration = Duration::from_secs(2);
 const MAX_UNPARKED_EVENTS: usize = 100;
 /// Maximum number of events whose leaves are kept in memory for their next attempt.
 const MAX_RESUMABLE_EVENTS: usize = 64;
-
-/// A message that one component has passed to the next.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Leaf {
-    pub(super) subject: String,
-    pub(super) payload: Bytes,
-    /// The label of the relayed nim that it is meant for. Otherwise it is for all subscribers.
-    pub(super) nim: Option<String>,
-}
 
 /// The link between an attempt and the others that its tree has at the same time.
 pub(super) struct Pace<'a> {

@@ -23,7 +23,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::streams::stream_status::StreamStatus;
+use self::stream_status::StreamStatus;
 
 pub use forest_core::streams::NIMSFOREST_STREAMS;
 

@@ -1,6 +1,10 @@
 //! The state that NimsForest's feeder shares with the rest of the agent: the events that NimsForest has and has not finished,
 //! the gate at which a planned stop holds further ones, and what the operator must know. This module does no I/O.
 
+mod ledger_access;
+mod report;
+mod stops;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -16,22 +20,12 @@ use jiff::{SignedDuration, Timestamp};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
+pub use self::stops::{RunEnd, STOP_WAIT_LIMIT};
 use super::event_life::{EventLife, EventObservation};
 use super::ledger::{EventId, EventLedger};
 
 /// Time without progress after which a batch is reported.
 const STALL_THRESHOLD: Duration = Duration::from_mins(2);
-/// Maximum time for which a planned stop waits for NimsForest's work. With the supervisor's grace period, it stays below
-/// `TimeoutStopSec` of the agent's unit.
-pub const STOP_WAIT_LIMIT: Duration = Duration::from_secs(60);
-/// Time for which an exit is reported. It outlasts the five minutes for which notifications are held back during a change.
-const EXIT_TTL: SignedDuration = SignedDuration::from_mins(10);
-const BUSY_NIM_TTL: Duration = Duration::from_mins(1);
-const MAX_REPORTED_EXITS: usize = 8;
-/// Number of failed attempts at which an outage is reported. The first is repeated within seconds.
-const OUTAGE_THRESHOLD: u32 = 2;
-/// Maximum wait for the ledger to be stored. Nothing may depend on its stream.
-const LEDGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The contents of `RIVER`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -56,15 +50,6 @@ pub enum BatchProgress {
     Incomplete,
     /// Each component has logged its outcomes. If the batch does not end now, another tree's work is in the way.
     Logged,
-}
-
-/// The reason why a run of NimsForest has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RunEnd {
-    /// The agent has stopped it.
-    Stopped,
-    /// It has exited by itself, or was killed.
-    Exited,
 }
 
 #[derive(Debug)]
@@ -132,79 +117,6 @@ impl QueueState {
 /// Handle of the state of this node's feeder. Clones share the state.
 #[derive(Debug, Clone, Default)]
 pub struct EventQueueHandle(watch::Sender<QueueState>);
-
-/// The calls for the ledger.
-impl EventQueueHandle {
-    /// Reads the ledger.
-    pub fn read<T>(&self, read: impl FnOnce(&EventLedger) -> T) -> T {
-        read(&self.0.borrow().ledger)
-    }
-
-    /// Changes the ledger. It is stored soon afterwards.
-    pub fn update(&self, change: impl FnOnce(&mut EventLedger)) {
-        self.0.send_modify(|state| {
-            change(&mut state.ledger);
-            state.ledger.revision += 1;
-        });
-    }
-
-    /// Prunes the ledger. The next change stores the result.
-    pub fn prune(&self, now: Timestamp, trees: &[String]) {
-        self.0.send_modify(|state| state.ledger.prune(now, trees));
-    }
-
-    /// Records the `status` with which NimsForest has answered a request for `source`.
-    pub fn record_response(&self, source: &str, status: StatusCode) {
-        if status.is_client_error() {
-            self.update(|ledger| ledger.record_refusal(source, status.as_u16()));
-        } else if status.is_success() && self.read(|ledger| ledger.refusals.contains_key(source)) {
-            self.update(|ledger| ledger.refusals.retain(|name, _| name != source));
-        }
-    }
-
-    /// Returns the state of `event`.
-    pub fn life(&self, event: EventId) -> EventLife {
-        self.read(|ledger| ledger.life(event))
-    }
-
-    /// Takes over the `stored` ledger at the start of a run, unless this agent has a newer one.
-    pub fn adopt(&self, stored: EventLedger) {
-        self.0.send_modify(|state| {
-            state.stored_revision = stored.revision;
-            if stored.revision < state.ledger.revision {
-                return;
-            }
-
-            let own_failure = std::mem::replace(&mut state.ledger, stored).last_failure;
-            let failures = state.ledger.last_failure.take().into_iter().chain(own_failure);
-            state.ledger.last_failure = failures.max_by_key(|failure| failure.time);
-            state.suspect_abandoned_events();
-            state.ledger.reset_results();
-            state.ledger.revision += 1;
-        });
-    }
-
-    /// Waits until the ledger has a change that is not stored, and returns it.
-    pub async fn next_unstored(&self) -> EventLedger {
-        let has_changed = |state: &QueueState| state.ledger.revision > state.stored_revision;
-        // The wait cannot fail, because this handle keeps the channel open.
-        let _ = self.0.subscribe().wait_for(has_changed).await.map(drop);
-        self.read(EventLedger::clone)
-    }
-
-    /// Records that the ledger's stream has this `revision`.
-    pub fn record_stored(&self, revision: u64) {
-        self.0.send_modify(|state| state.stored_revision = revision);
-    }
-
-    /// Waits until the changes so far are stored, but only for a second.
-    pub async fn flush(&self) {
-        let revision = self.read(|ledger| ledger.revision);
-        let mut updates = self.0.subscribe();
-        let is_stored = |state: &QueueState| state.stored_revision >= revision || state.fed_pid.is_none();
-        let _ = timeout(LEDGER_TIMEOUT, async { drop(updates.wait_for(is_stored).await) }).await;
-    }
-}
 
 /// The calls of the feeder.
 impl EventQueueHandle {
@@ -275,205 +187,12 @@ impl EventQueueHandle {
     }
 }
 
-/// The calls that accompany a stop or an exit.
-impl EventQueueHandle {
-    /// Keeps further batches from NimsForest until the result is dropped.
-    pub fn pause(&self) -> FeedPause {
-        self.0.send_modify(|state| state.pause_count += 1);
-        FeedPause(self.clone())
-    }
-
-    /// Keeps further batches from the process `pid` permanently. Returns the time until which its stop may wait for it,
-    /// which a second call does not postpone.
-    pub fn begin_stop(&self, pid: u32) -> Instant {
-        let begun = self.0.borrow().stop.filter(|(stopping, _)| *stopping == pid);
-        let (_, deadline) = begun.unwrap_or((pid, Instant::now() + STOP_WAIT_LIMIT));
-        self.0.send_modify(|state| state.stop = Some((pid, deadline)));
-        deadline
-    }
-
-    /// Returns whether a planned stop of the process `pid` is under way.
-    pub fn is_stopping(&self, pid: u32) -> bool {
-        self.0.borrow().stop.is_some_and(|(stopping, _)| stopping == pid)
-    }
-
-    /// Waits until [`Self::is_stopping`] holds.
-    pub async fn wait_for_stop(&self, pid: u32) {
-        let is_stopping = |state: &QueueState| state.stop.is_some_and(|(stopping, _)| stopping == pid);
-        // The wait cannot fail, because this handle keeps the channel open.
-        let _ = self.0.subscribe().wait_for(is_stopping).await.map(drop);
-    }
-
-    /// Waits until the open batches are finished, apart from stalled ones, or until `deadline`. Returns whether none is left.
-    pub async fn wait_for_open_batches(&self, deadline: Instant) -> bool {
-        let mut updates = self.0.subscribe();
-        let are_over = |state: &QueueState| state.open.values().all(OpenBatch::is_stalled);
-        let _ = timeout_at(deadline, async { drop(updates.wait_for(are_over).await) }).await;
-        self.flush().await;
-        self.open_count() == 0
-    }
-
-    /// Returns the process that is being fed, or was until it exited.
-    pub fn fed_pid(&self) -> Option<u32> {
-        self.0.borrow().fed_pid
-    }
-
-    /// Records that the fed process is gone, and returns the number of events that it has not finished. If a batch was
-    /// stalled, only its events are suspected.
-    pub fn end_run(&self, end: RunEnd) -> u64 {
-        let count = self.open_count();
-        self.0.send_modify(|state| {
-            let hung_batch = state.longest_stalled().map(|(first, _)| *first);
-            for (first, batch) in std::mem::take(&mut state.open) {
-                let observation = match (hung_batch, end) {
-                    (Some(hung), _) if hung == first => EventObservation::Suspected(ParkCause::Hangs.into()),
-                    (None, RunEnd::Exited) => EventObservation::Suspected(ParkCause::Exits.into()),
-                    _ => EventObservation::Excused,
-                };
-                for event in batch.events {
-                    state.ledger.observe(event, observation.clone());
-                }
-                state.ledger.revision += 1;
-            }
-            state.fed_pid = None;
-            state.contents = None;
-            state.risk = None;
-        });
-        count
-    }
-
-    /// Reports an exit that nobody has asked for.
-    pub fn record_exit(&self, exit: NimsforestExitReport) {
-        tracing::warn!("{}", exit.describe());
-        self.0.send_modify(|state| {
-            state.ledger.last_failure = Some(NimsforestFailure { time: exit.time, message: exit.describe() });
-            state.exits.push(exit);
-            state.exits.drain(..state.exits.len().saturating_sub(MAX_REPORTED_EXITS));
-        });
-    }
-}
-
-/// The calls that report the state.
-impl EventQueueHandle {
-    /// Returns whether `RIVER` has responded since the agent started.
-    pub fn has_seen_stream(&self) -> bool {
-        self.0.borrow().has_seen_stream
-    }
-
-    /// Returns the number of events that NimsForest has and has not finished.
-    pub fn open_count(&self) -> u64 {
-        self.0.borrow().open_events().count() as u64
-    }
-
-    /// Returns the time at which the oldest of those was stored. Each tree gets its oldest events first.
-    pub fn oldest_open_event(&self) -> Option<Timestamp> {
-        self.0.borrow().open_events().map(|event| event.stored_at).min()
-    }
-
-    /// Describes the batch that has made no progress for two minutes or more, and returns that time.
-    pub fn longest_stall(&self) -> Option<(String, Duration)> {
-        let state = self.0.borrow();
-        let (_, batch) = state.longest_stalled()?;
-        let events = match batch.events[..] {
-            [event] => format!("event {}", event.seq),
-            ref events => format!("a batch of {} events", events.len()),
-        };
-        Some((format!("{events} on {}", batch.tree), batch.advanced_at.elapsed()))
-    }
-
-    /// Returns the part of the health report. Only the `is_active` node knows the stream's contents.
-    pub fn report(&self, is_active: bool) -> NimsforestEventsReport {
-        let state = self.0.borrow();
-        let is_recent = |exit: &&NimsforestExitReport| Timestamp::now().duration_since(exit.time) < EXIT_TTL;
-        let report = NimsforestEventsReport {
-            last_failure: state.ledger.last_failure.clone(),
-            unfinished: state.open_events().count() as u64,
-            exits: state.exits.iter().filter(is_recent).cloned().collect(),
-            ..NimsforestEventsReport::default()
-        };
-
-        let Some((contents, totals)) = state.contents.as_ref().filter(|_| is_active) else { return report };
-        let waiting = contents.count_waiting(|_| true);
-        let is_serving = waiting > 0 && state.ledger.pauses.is_empty();
-        let busy_nims =
-            state.busy_nims.iter().filter(|(_, time)| is_serving && time.elapsed() < BUSY_NIM_TTL);
-        NimsforestEventsReport {
-            waiting: Some(waiting),
-            parked: Some(contents.parked),
-            finished: Some(*totals),
-            components: state.ledger.components.clone(),
-            refusing_sources: state.ledger.refusals.clone(),
-            busy_nims: busy_nims.map(|(name, _)| name.clone()).collect(),
-            dropped_webhooks: state.ledger.dropped_webhooks,
-            ..report
-        }
-    }
-
-    /// Returns the warnings of the active node, the most urgent first.
-    pub fn faults(&self) -> Vec<Fault> {
-        let mut faults = Vec::new();
-        if let Some((event, time)) = self.longest_stall() {
-            let minutes = format_count(time.as_secs() / 60, "minute");
-            let message = format!("NimsForest has made no progress with {event} for {minutes}");
-            faults.push(Fault::new(Reason::NimsforestStalled, message));
-        }
-
-        let state = self.0.borrow();
-        if let Some(risk) = &state.risk {
-            let message = format!("a stop or a crash of NimsForest can lose events, because {risk}");
-            faults.push(Fault::new(Reason::NimsforestMayLoseEvents, message));
-        }
-        let Some((contents, _)) = &state.contents else { return faults };
-        if contents.is_full {
-            let count = contents.count_waiting(|_| true) + contents.parked;
-            let message = format!("NimsForest's queue is full with {count} events");
-            faults.push(Fault::new(Reason::NimsforestQueueFull, message).mark_public());
-        }
-        faults.extend(outage_faults(&state.ledger, contents));
-        if contents.parked > 0 {
-            let events = format_count(contents.parked, "parked event");
-            let message = format!("NimsForest has {events} that it could not finish");
-            faults.push(Fault::new(Reason::NimsforestEventsParked, message).mark_public());
-        }
-        if !contents.unwatched.is_empty() {
-            let count = contents.unwatched.iter().filter_map(|subject| contents.waiting.get(subject)).sum();
-            let summary =
-                format!("NimsForest has {} that no tree watches", format_count(count, "waiting event"));
-            let message =
-                format!("{summary}, on {}", format_name_list(&contents.unwatched).replace('`', "'"));
-            faults.push(Fault::new(Reason::NimsforestEventsUnwatched, message).with_public_message(summary));
-        }
-        faults
-    }
-}
-
-/// Returns one warning for each service that pauses trees.
-fn outage_faults(ledger: &EventLedger, contents: &QueueContents) -> Vec<Fault> {
-    let mut by_service = BTreeMap::new();
-    for (tree, pause) in ledger.pauses.iter().filter(|(_, pause)| pause.attempts >= OUTAGE_THRESHOLD) {
-        let (_, count) = by_service.entry(pause.outage.service).or_insert((&pause.outage, 0));
-        // The event at which the tree waits may be newer than the contents.
-        *count += contents.count_waiting(|subject| subject_covers(tree, subject)).max(1);
-    }
-    by_service.into_values().map(|(outage, count)| outage.to_fault(count)).collect()
-}
-
-/// Keeps further batches from NimsForest.
-#[derive(Debug)]
-#[must_use = "feeding is paused only until this is dropped"]
-pub struct FeedPause(EventQueueHandle);
-
-impl Drop for FeedPause {
-    fn drop(&mut self) {
-        self.0.0.send_modify(|state| state.pause_count -= 1);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
     use tokio::time::advance;
 
+    use super::ledger_access::LEDGER_TIMEOUT;
     use super::*;
 
     const EVENT: EventId = EventId { seq: 4, stored_at: Timestamp::UNIX_EPOCH };

@@ -18,7 +18,7 @@ use crate::transport::probe::samples::{
 };
 use crate::transport::probe::{NodeProbeError, liveness};
 use crate::ui::Text;
-use crate::ui::terminal::assert_terminals_match_golden_file;
+use crate::ui::text::assert_terminals_match_golden_file;
 
 /// Returns the state of an ssh forest whose machines morpheus cannot start.
 pub(super) fn state(probes: &[NodeProbeResult]) -> ForestState<'_> {

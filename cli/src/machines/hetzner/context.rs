@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_hetzner::storage::StorageBoxClient;
 use forest_hetzner::types::CloudServer;
@@ -13,6 +14,7 @@ use forest_webdav::{WebDavArtifactStore, WebDavRegistryUrl};
 
 use super::accounts::StorageBoxSubaccountManager;
 use super::api_clients;
+use super::host_key::published_host_keys;
 use super::ssh::CloudSshClient;
 use crate::config::registry::{SmbShare, StorageBoxConfig, load_storage_box};
 use crate::config::{
@@ -22,6 +24,8 @@ use crate::config::{
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::MachineDrift;
+use crate::machines::ssh::connection::SshConnection;
+use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
 use crate::transport::probe::NodeProbeHttpClient;
 
@@ -126,4 +130,35 @@ impl HetznerProvider {
 pub fn open_cloud_client(path: Option<&Path>, env: &EnvironmentVariables) -> Result<HetznerClient, CliError> {
     let configured = path.map(|path| load_api_token(path, env)).transpose()?.flatten();
     api_clients::cloud(env, configured)
+}
+
+impl HetznerProvider {
+    /// Returns the client for `server`, which is the same one until a rebuild changes the server's host key.
+    pub(super) fn ssh_client(
+        &self,
+        record: &ForestRecord,
+        server: &CloudServer,
+    ) -> Result<CloudSshClient, CliError> {
+        let installation = (server.id, published_host_keys(&server.labels));
+        if let Some(client) = self.ssh_clients.borrow().get(&installation) {
+            return Ok(client.clone());
+        }
+        let client = CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)?;
+        self.ssh_clients.borrow_mut().insert(installation, client.clone());
+        Ok(client)
+    }
+
+    /// Returns the connection of `ssh` to a server of `forest`, and logs in if there is none.
+    ///
+    /// # Errors
+    /// Fails with `ssh_failed` and what the server printed.
+    pub(super) async fn connect(
+        &self,
+        forest: &ForestId,
+        ssh: &CloudSshClient,
+    ) -> Result<Arc<SshConnection>, CliError> {
+        let login = ssh.client.connect(&ssh.host.ip().to_string()).await;
+        // The client advises to try a plain ssh, which knows neither the account nor the host key.
+        login.map_err(|error| self.advise_on_login(forest, CliError { next: None, ..error }))
+    }
 }

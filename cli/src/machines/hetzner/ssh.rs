@@ -12,7 +12,6 @@ use forest_basics::reason::Reason;
 use forest_hetzner::types::CloudServer;
 use tokio::process::Command;
 
-use super::context::HetznerProvider;
 use super::host_key::published_host_keys;
 use super::hosts::server_host;
 use super::labels::ForestCloudLabels;
@@ -46,7 +45,7 @@ const SSH_OPTIONS: [&str; 7] = [
 #[derive(Debug, Clone)]
 pub struct CloudSshClient {
     commands: SshCommandBuilder,
-    client: SshClient,
+    pub(super) client: SshClient,
     /// The address of the server.
     pub host: ProviderReportedAddress,
 }
@@ -102,37 +101,6 @@ impl CloudSshClient {
         // A connection that the user's configuration shares could still lead to the previous owner of the address.
         let options = [&["-S", "none"], extra_options].concat();
         self.commands.command(&self.host.ip().to_string(), &options, remote_args)
-    }
-}
-
-impl HetznerProvider {
-    /// Returns the client for `server`, which is the same one until a rebuild changes the server's host key.
-    pub(super) fn ssh_client(
-        &self,
-        record: &ForestRecord,
-        server: &CloudServer,
-    ) -> Result<CloudSshClient, CliError> {
-        let installation = (server.id, published_host_keys(&server.labels));
-        if let Some(client) = self.ssh_clients.borrow().get(&installation) {
-            return Ok(client.clone());
-        }
-        let client = CloudSshClient::new(&self.machine, &record.forest_labels(), server, &self.env)?;
-        self.ssh_clients.borrow_mut().insert(installation, client.clone());
-        Ok(client)
-    }
-
-    /// Returns the connection of `ssh` to a server of `forest`, and logs in if there is none.
-    ///
-    /// # Errors
-    /// Fails with `ssh_failed` and what the server printed.
-    pub(super) async fn connect(
-        &self,
-        forest: &ForestId,
-        ssh: &CloudSshClient,
-    ) -> Result<Arc<SshConnection>, CliError> {
-        let login = ssh.client.connect(&ssh.host.ip().to_string()).await;
-        // The client advises to try a plain ssh, which knows neither the account nor the host key.
-        login.map_err(|error| self.advise_on_login(forest, CliError { next: None, ..error }))
     }
 }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer};
 
-use super::copies::RelayedNim;
+use super::relayed_nim::RelayedNim;
 
 /// Starts every subject of `RIVER`.
 const RIVER_PREFIX: &str = "river.";

@@ -6,3 +6,4 @@ pub mod diff;
 pub mod forest_yaml;
 mod keys;
 pub mod mistakes;
+pub mod relayed_nim;

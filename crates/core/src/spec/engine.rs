@@ -12,7 +12,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::is_default;
-use crate::nimsforest::copies::NimSpec;
+use crate::nimsforest::relayed_nim::NimSpec;
 
 /// The program that provides each node's NATS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

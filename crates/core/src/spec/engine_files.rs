@@ -10,8 +10,9 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::nimsforest::copies::{self, InvalidNims, NimSpec};
+use crate::nimsforest::copies::{self, InvalidNims};
 use crate::nimsforest::forest_yaml::ForestYaml;
+use crate::nimsforest::relayed_nim::NimSpec;
 
 /// The file name of NimsForest's main configuration file, which refers to the other files.
 pub const FOREST_YAML: &str = "forest.yaml";

@@ -18,7 +18,7 @@ use forest_core::streams::{DataEffectKind, StreamInventory};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::plan::{DeclarationSteps, defaults_for};
+use super::plan::{DeclarationSteps, Trim, defaults_for};
 use super::{DeclaredStreams, READ_TIMEOUT};
 
 /// The part of a `JSZ` response with the complete configuration of each stream.
@@ -39,16 +39,6 @@ struct AccountConfigs {
 struct StoredStream {
     config: StreamConfig,
     state: StreamState,
-}
-
-/// An update that deletes the oldest messages of a stream.
-#[derive(Debug)]
-pub(super) struct Trim {
-    change: DeclarationChange,
-    /// The configuration that a replica has.
-    stored: StreamConfig,
-    /// The declared configuration, of which only `max_bytes` is applied.
-    wanted: StreamConfig,
 }
 
 impl DeclaredStreams {

@@ -18,7 +18,6 @@ use forest_core::streams::declared::{
 use forest_core::streams::{DataEffectKind, PlannedDataEffect, RESTORING_KEY, format_count};
 
 use super::config::{Defaults, capped, consumer_values};
-use super::full_store::Trim;
 use crate::stream_fields::{REPLICAS_FIELD, stream_values, without_start};
 
 /// A stream as its leader reports it.
@@ -93,6 +92,16 @@ impl StreamStep {
         let created = self.consumers.values().filter(|(action, _)| *action == DeclarationAction::Create);
         (present.map_or(0, |present| present.consumers.len()) + created.count()) as u64
     }
+}
+
+/// An update that deletes the oldest messages of a stream.
+#[derive(Debug)]
+pub(super) struct Trim {
+    pub(super) change: DeclarationChange,
+    /// The configuration that a replica has.
+    pub(super) stored: StreamConfig,
+    /// The declared configuration, of which only `max_bytes` is applied.
+    pub(super) wanted: StreamConfig,
 }
 
 /// Everything that takes the servers to the declarations.

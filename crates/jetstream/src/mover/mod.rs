@@ -300,7 +300,7 @@ impl ReplicaMover {
         if let Some(system) = &self.options.system
             && !self.has_suitable_meta_leader
         {
-            system::transfer_meta_leader_to_oldest_server(system).await?;
+            crate::oldest_server::transfer_meta_leader_to_oldest_server(system).await?;
             self.has_suitable_meta_leader = true;
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use forest_core::nimsforest::copies::NimSpec;
+use forest_core::nimsforest::relayed_nim::NimSpec;
 use forest_core::spec::engine_files::EngineFiles;
 use forest_tests::chat_services::{API_KEY, BOT_TOKEN, ChatServices};
 use forest_tests::client::BlockingJetStreamTestClient;

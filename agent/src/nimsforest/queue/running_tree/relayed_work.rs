@@ -15,12 +15,13 @@ use anyhow::Context as _;
 use forest_core::health::ComponentResults;
 use tokio::time::timeout;
 
-use super::lanes::Ticket;
-use super::nim_relay::NimRelay;
-use super::running_tree::Work;
-use super::tree::{Attempt, Leaf, Pace};
+use super::Work;
 use crate::nimsforest::internals::trail::Verdict;
 use crate::nimsforest::internals::wiring::Reach;
+use crate::nimsforest::queue::lanes::Ticket;
+use crate::nimsforest::queue::leaf::Leaf;
+use crate::nimsforest::queue::nim_relay::NimRelay;
+use crate::nimsforest::queue::tree::{Attempt, Pace};
 use crate::node::nimsforest::queue::BatchProgress;
 
 /// Number of events that may be ahead of one in its line before its tree gets no more. A planned stop waits for them all.
@@ -57,7 +58,7 @@ struct RelayedEvent<'a> {
 
 impl<'a> RelayedEvent<'a> {
     async fn handle_leaves(&mut self, attempt: &mut Attempt) -> anyhow::Result<()> {
-        let relays = &self.work.tree.process.relays;
+        let relays = self.work.tree.relays;
         let mut leaves = VecDeque::from(std::mem::take(&mut attempt.unhandled_leaves));
         while let Some(leaf) = leaves.pop_front() {
             let (verdict, next) = match &leaf.nim {

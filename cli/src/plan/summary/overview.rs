@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use forest_basics::sanitize;
 use forest_core::streams::format_name_list;
 
-use super::summary::{ChangeAction, ChangeTopic, PlanSummary, PlannedChange};
+use super::{ChangeAction, ChangeTopic, PlanSummary, PlannedChange};
 use crate::ui::Text;
 
 /// The detail of a new node whose machine needs no description.

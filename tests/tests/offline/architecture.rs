@@ -502,7 +502,7 @@ fn is_test_file(path: &str) -> bool {
 }
 
 /// Returns `text` up to its inline test module. Production code may follow a mere `mod tests;`.
-fn without_inline_tests(text: &str) -> &str {
+pub(crate) fn without_inline_tests(text: &str) -> &str {
     text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default()
 }
 
@@ -580,10 +580,13 @@ fn production_sources(folders: &[String]) -> Vec<String> {
     files
 }
 
+pub(crate) fn shipped_sources() -> Vec<String> {
+    production_sources(&Vec::from_iter(documented_crates().into_iter().map(|row| row.folder)))
+}
+
 /// Returns the files of the shipped crates that contain `text` outside comments and tests.
 fn production_files_with(text: &str) -> Vec<String> {
-    let folders: Vec<_> = documented_crates().into_iter().map(|row| row.folder).collect();
-    let mut files = production_sources(&folders);
+    let mut files = shipped_sources();
     files.retain(|file| {
         let content = read(file);
         let code = without_inline_tests(&content);

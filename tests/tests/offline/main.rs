@@ -12,6 +12,7 @@ mod docs;
 mod engine_kind;
 mod formats;
 mod hetzner;
+mod import_cycles;
 mod install_script;
 mod release_notes;
 mod repository;

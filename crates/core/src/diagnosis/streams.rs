@@ -237,9 +237,7 @@ impl StreamProblem {
             Reason::StreamSingleCopy => change("set num_replicas to 3", "stream edit STREAM --replicas 3")
                 .followed_by(", also in any application that creates the stream"),
 
-            Reason::StreamFull
-                if self.detail.as_deref().is_some_and(|detail| detail.contains("max_msgs")) =>
-            {
+            Reason::StreamFull if facts.limit.as_deref() == Some("max_msgs") => {
                 change("raise max_msgs", "stream edit STREAM --max-msgs COUNT")
             }
             Reason::StreamFull => change("raise max_bytes", "stream edit STREAM --max-bytes SIZE"),

@@ -103,7 +103,8 @@ pub(super) fn full_stream(
     let mut sighting = ProblemSighting::new(Reason::StreamFull, stream.name.clone(), Vec::new());
     sighting.key.position = Some((state.first_seq, state.last_seq));
     if positive(config.max_msgs).is_some_and(|limit| state.messages >= limit) {
-        return Some(sighting.with_detail("it has reached max_msgs"));
+        sighting.facts.limit = Some("max_msgs".to_owned());
+        return Some(sighting);
     }
 
     let max_bytes = stream.settings.as_ref()?.max_bytes?;

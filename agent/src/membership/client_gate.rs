@@ -4,9 +4,7 @@
 //! replica of a stream, it briefly leads that stream and acknowledges what its clients publish. The real stream leader
 //! also receives those messages, but only if all routes are already up.
 //!
-//! This was measured with three unmanaged servers and a stream that was scaled down to one replica and up again,
-//! killing and restarting its node. Messages were lost in 18 of 33 restarts with 2.12.8, in 4 of 10 with 2.14.6, in 0
-//! of 12 with 2.15.1, and in 0 of 15 with 2.12.8 behind the gate.
+//! Otherwise they are lost, which is common before 2.15 after a stream was scaled down to one replica and up again.
 //!
 //! The server configuration includes a file that closes the gate before each start. [`run_client_gate`] opens it with a
 //! reload. NimsForest has no such file, and its client proxy [waits](wait_until_caught_up) instead.

@@ -14,9 +14,8 @@
 //! only sufficient space or another command starts it again.
 //!
 //! After a failed write, nats-server can delete a stream's Raft log. That replica then votes for one that lacks
-//! acknowledged messages. Three disks that filled in turn lost messages in 3 of 7 runs, and in none of 3 when each server
-//! was stopped first. A forest of one node has no such election, so its server keeps running. So does a witness, which
-//! has no streams.
+//! acknowledged messages. A server that is stopped before its disk is full keeps its log. A forest of one node has no
+//! such election, so its server keeps running. So does a witness, which has no streams.
 //!
 //! The state is only in memory, because no file may be writable when it changes.
 

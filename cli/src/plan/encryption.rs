@@ -1,7 +1,7 @@
 //! Refuses to encrypt the stores of a forest that already has streams. Pure.
 //!
-//! nats-server converts a block of messages only when it next loads it, and then writes it back uncompressed. In a test, 24
-//! of 30 blocks stayed readable, and their later conversion grew a compressed stream from 8 to 100 MiB.
+//! nats-server converts a block of messages only when it next loads it, and then writes it back uncompressed. So most
+//! blocks would stay readable, and their later conversion could multiply the size of a compressed stream.
 
 use forest_basics::reason::Reason;
 use forest_core::signed_document::ForestDocument;

@@ -1,6 +1,6 @@
 //! Detects the nodes that a failover must not rely on, and closes the local routes to a dead lease holder.
 //!
-//! The meta leader reported a silent server as current for 16 s (measured with nats-server 2.12.8), which is most of the
+//! The meta leader of nats-server 2.12.8 reports a silent server as current for about 16 s, which is most of the
 //! lease. The agent therefore connects to the holder itself once its renewals are overdue. The result only decides what
 //! is prepared in advance. Whether a node may run NimsForest depends on the lease alone.
 

@@ -7,7 +7,7 @@
 //! The wait takes at most a minute. An event that is unfinished by then is still stored, and is repeated.
 //!
 //! Webhooks wait from the hold until the next NimsForest is operational, so all that can be done earlier precedes it.
-//! NimsForest does not finish its HTTP requests at SIGTERM, and in 5 of 12 runs a request that was cut still became a task.
+//! NimsForest does not finish its HTTP requests at SIGTERM, and a request that is cut can still become a task.
 
 use std::time::Duration;
 

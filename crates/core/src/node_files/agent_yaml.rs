@@ -22,7 +22,7 @@ pub const DEFAULT_SHARE_PASSWORD_FILE: &str = "/etc/morpheus/storagebox.password
 /// The default mount options.
 ///
 /// `nolease` avoids a Samba hang: if one node has an SMB lease on a file and another replaces the file at the wrong
-/// moment, Samba never responds to a third open. This was measured with two nodes, whose reads then hung permanently.
+/// moment, Samba never responds to a third open, so the reads of both nodes hang permanently.
 const DEFAULT_MOUNT_OPTIONS: [&str; 8] = [
     "seal",
     "vers=3.1.1",

@@ -182,7 +182,7 @@ impl MoveInputs<'_> {
             let desired = desired_count(self.stream, consumer);
             let count = consumer.replication.configured.count.min(self.group().configured.count);
             let setting = if is_queue(self.stream) {
-                // The server would overwrite the count, and 2.15.1 took 12 to 24 s to scale up such a queue.
+                // The server would overwrite the count, and 2.15.1 is very slow to scale up such a queue.
                 ReplicaSetting::new(0, desired)
             } else if count == 0 && !is_durable(consumer) && self.protocol() != ReplicaProtocol::Migrating {
                 // Before 2.15, this consumer would get all peers, and then return to one replica that may be empty.

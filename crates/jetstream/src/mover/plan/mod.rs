@@ -460,7 +460,7 @@ impl MoveInputs<'_> {
     fn move_replica(&self, from: String, tags: Vec<String>) -> Condition {
         self.ensure_fit_to_copy()?;
         if self.protocol() == ReplicaProtocol::Migrating {
-            // 2.15.1 kept the positions of only 6 of 7 one-replica consumers on the server that their stream left.
+            // 2.15.1 can lose the position of a one-replica consumer on the server that its stream leaves.
             self.ensure_consumers_spread(|consumer| consumer.replication.replica_on(&from).is_some())?;
         }
         self.add_replica(MoveRequest::Move { from, tags })

@@ -23,7 +23,7 @@ NEEDS_LINUX = `make $(MAKECMDGOALS)` needs Linux, because forest-agent does not 
 	`morpheus plant ssh`
 
 .PHONY: help build install demo check test test-system test-slow test-full test-live sweep vm lint lint-scripts fmt doc deny tools manual \
-	book pictures alerts bench fuzz dist installed fresh prerequisites require-linux require-root build-dev build-tests
+	book pictures findings alerts bench fuzz dist installed fresh prerequisites require-linux require-root build-dev build-tests
 
 help: ## show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -77,13 +77,16 @@ lint: require-linux prerequisites ## check formatting and run clippy
 	cargo clippy --locked --workspace --test system --test slow --all-features -- -D warnings
 
 # The scripts that release 0.1 already had are not linted.
-NEW_SCRIPTS = findings/nats-server-keeps-mappings-at-a-reload.sh findings/nats-server-keeps-a-deleted-consumer-after-a-kill.sh \
-	findings/nats-server-prefers-a-dead-peer-for-a-new-consumer.sh findings/nimsforest-can-be-held-by-its-output.sh
+ALL_SCRIPTS = $(shell find * -name target -prune -o -name '*.sh' -print)
+NEW_SCRIPTS = $(filter-out $(shell cat tools/unlinted-scripts.txt),$(ALL_SCRIPTS))
 lint-scripts: ## run ShellCheck and ruff on the scripts that are newer than release 0.1
 	@tools/install.sh shellcheck
 	@tools/install.sh ruff
 	.tools/shellcheck/shellcheck $(NEW_SCRIPTS)
 	.tools/ruff-* check --no-cache tests/clients/unchanged
+
+findings: ## check that the scripts in findings/ still reproduce their bugs (FILTER=FILE selects one)
+	tools/findings.sh $(FILTER)
 
 fmt: ## format the code
 	cargo fmt --all

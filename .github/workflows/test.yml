@@ -76,7 +76,26 @@ jobs:
           path: target/vm/kept
           if-no-files-found: ignore
 
-  # The last two jobs notice changes outside the repository.
+  # The last three jobs notice changes outside the repository.
+  findings:
+    name: make findings
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: rust:1.100-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+        with:
+          init-shell: none
+      - run: apt-get update && apt-get install --yes python3-pip mosquitto-clients lighttpd lighttpd-mod-webdav iptables nftables
+      - run: make findings | tee "$GITHUB_STEP_SUMMARY"
+        shell: bash
+
   advisories:
     name: Check the dependencies for advisories
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

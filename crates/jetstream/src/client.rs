@@ -159,7 +159,8 @@ impl NatsClient {
         let owners = Arc::new(());
         let weak_owners = Arc::downgrade(&owners);
         let is_first = AtomicBool::new(true);
-        // The library also applies this delay before the first connection attempt.
+        // The library also applies this delay before the first connection attempt
+        // (`findings/async-nats-waits-before-its-first-connection.sh`).
         let delay = move |_| {
             if weak_owners.strong_count() == 0 {
                 end_connection_task();

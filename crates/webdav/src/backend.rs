@@ -12,7 +12,7 @@
 //!
 //! **Weak ETags.** A weak ETag, which Apache returns for a file changed within the last two seconds, never matches.
 //! `If-Unmodified-Since` is used instead. Its one-second resolution is sufficient because a lease is not taken over
-//! until it is a minute old.
+//! until it is a minute old. Apache ignores that header on a PUT, which leaves the lease as the only defence.
 //!
 //! **Directories.** Their URLs end in a slash, including in `Destination`. Without it lighttpd redirects and nginx
 //! rejects the request.
@@ -23,7 +23,7 @@
 //!
 //! **Reading for an update.** After a node replaces a file, lighttpd serves the old contents for a second or two, and
 //! rclone truncates the new contents to the old length. A server-side copy under a new name always has the current
-//! contents.
+//! contents (`findings/lighttpd-get-after-replace.sh`).
 //!
 //! **Concurrent requests.** Up to three independent requests are sent at once, each on its own connection. A server may
 //! limit those, so the backend sends one at a time after the first sign of a refusal.

@@ -126,7 +126,7 @@ pub struct NatsClusterConfig<'a> {
     /// Route addresses of further servers to dial, which `expected_voters` does not count.
     pub auxiliary_routes: &'a [SocketAddr],
     /// Minimum number of voters that the server should expect if its store is empty. The server derives that number
-    /// from the number of route URLs.
+    /// from the number of route URLs (`findings/nats-server-expects-a-voter-for-each-route-url.sh`).
     pub expected_voters: usize,
     /// The connections to each other server.
     pub pooling: RoutePooling,

@@ -69,6 +69,7 @@ impl DeclaredStream<'_> {
                 of_origins("retention").contains(&&json!(RetentionPolicy::WorkQueue)),
                 "a copy of a work queue keeps finished jobs, and takes away those that no worker covers",
             ),
+            // See `findings/nats-server-cannot-copy-a-stream-that-limits-pending-acks.sh`.
             (
                 of_origins("consumer_limits").iter().any(|limits| limits["max_ack_pending"].is_number()),
                 "it cannot read an origin that has limits retention and consumer_limits.max_ack_pending",

@@ -5,7 +5,8 @@
 //! - A server's `/jsz` lists only the streams and consumers that it runs. Only the meta leader knows the others.
 //! - A follower reports the other followers as not current, and keeps naming a leader that has died.
 //! - The leader of an idle stream still reports a follower as current ten seconds after it has died (2.15.1).
-//! - A server whose Raft snapshot of a stream is damaged still lists the stream, and claims to lead it (2.15.1).
+//! - A server whose Raft snapshot of a stream is damaged still lists the stream, and claims to lead it
+//!   (`findings/nats-server-claims-to-lead-a-replica-that-did-not-start.sh`).
 //!
 //! A server therefore leads only if it says so itself, and a replica runs only if its own server lists it.
 

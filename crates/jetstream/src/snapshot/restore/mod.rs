@@ -5,7 +5,8 @@
 //!            delete what it replaces ─► restore it without subjects ─► confirm every replica ─► add its subjects
 //! ```
 //!
-//! A stream that fails is deleted, and the finished ones stay. Running the same restore again resumes it.
+//! A stream that fails is deleted, because the server keeps a part of it as if that were all
+//! (`findings/nats-server-keeps-half-a-restored-stream.sh`). The finished ones stay, and the same restore resumes after them.
 
 mod account_limits;
 mod adjustments;

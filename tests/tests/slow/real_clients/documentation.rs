@@ -1,8 +1,8 @@
-//! Follows the README, the tutorial and the production guide as a reader would.
+//! Follows the README, the tutorials and the production guide as a reader would.
 //!
 //! Each line of an `sh` block is a command, and so is each line of a `console` block that starts with a prompt. It must
-//! succeed, unless its comment ends in "exits with CODE". A block whose introduction ends in "as `NAME`:" is saved as that
-//! file.
+//! succeed, unless its comment ends in "exits with CODE". One with the comment "shows TEXT" is repeated until it prints that.
+//! A block whose introduction ends in "as `NAME`:" is saved as that file.
 
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt as _, symlink};
@@ -14,7 +14,8 @@ use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::executables::{built_binary, copy_executable};
-use forest_tests::nats;
+use forest_tests::netns::SimulatedHostsBridgeNetwork;
+use forest_tests::{nats, nimsforest};
 use forest_tests::s3_server::{BACKUP_URL, S3Implementation, S3Server};
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::wait_for_value;
@@ -48,7 +49,9 @@ pub(super) fn install_programs(bin: &Path, nats_server: &Path) {
 /// Saves the files of `page` in `home`, runs its commands there, and returns all that they print. `shell` must build a
 /// command for `sh` that has `home/bin` in its `PATH`.
 fn follow_page(page: &str, home: &Path, shell: impl Fn() -> Command) -> String {
-    install_programs(&home.join("bin"), &nats::server());
+    let runs_nimsforest = page.contains("kind: nimsforest");
+    let server = if runs_nimsforest { nats::oldest_supported() } else { nats::server() };
+    install_programs(&home.join("bin"), &server);
     // Each command has its own shell, so this script carries the variables from one to the next.
     let mut prelude = "morpheus() { command morpheus \"$@\" --yes; }\n".to_owned();
     let mut transcript = String::new();
@@ -79,6 +82,13 @@ fn follow_page(page: &str, home: &Path, shell: impl Fn() -> Command) -> String {
     transcript
 }
 
+fn local_shell(home: &Path) -> Command {
+    let mut shell = Command::new("/bin/sh");
+    shell.env_clear().env("HOME", home).env("XDG_STATE_HOME", home);
+    shell.env("PATH", format!("{}/bin:/usr/bin:/bin", home.display()));
+    shell
+}
+
 fn file_name(introduction: &str) -> Option<&str> {
     let (words, name) = introduction.trim_end().strip_suffix("`:")?.rsplit_once('`')?;
     (words.split_whitespace().next_back() == Some("as")).then_some(name)
@@ -88,6 +98,9 @@ fn run_line(line: &str, command: &mut Command) -> CapturedCommandOutput {
     println!("$ {line}");
     let usual_code = if line.starts_with("timeout ") { TIMEOUT_EXIT_CODE } else { 0 };
     let expected = line.rsplit_once("exits with ").map_or(usual_code, |(_, code)| code.parse().unwrap());
+    if let Some((_, text)) = line.split_once("# shows ") {
+        return wait_for_value(line, || run_command(command), |output| output.stdout.contains(text));
+    }
     if RETRIED_COMMANDS.iter().any(|start| line.starts_with(start)) {
         return wait_for_value(line, || run_command(command), |output| output.code == Some(expected));
     }
@@ -122,14 +135,26 @@ fn tutorial_commands_keep_all_messages_through_the_failure_of_a_node() {
     let cli = LocalForestCliFixture::new();
     let home = cli.state.path();
 
-    let transcript = follow_page(&read_page("docs/tutorial/first-forest.md"), home, || {
-        let mut shell = Command::new("/bin/sh");
-        shell.env_clear().env("HOME", home).env("XDG_STATE_HOME", home);
-        shell.env("PATH", format!("{}/bin:/usr/bin:/bin", home.display()));
-        shell
-    });
+    let transcript = follow_page(&read_page("docs/tutorial/first-forest.md"), home, || local_shell(home));
 
     for expected in ["ORDERS has 200 messages", "identical", "created backup", "grove has been torn down"] {
+        assert!(transcript.contains(expected), "{expected}: {transcript}");
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn nimsforest_tutorial_leads_from_a_broken_script_to_the_task_of_its_event() {
+    let network = SimulatedHostsBridgeNetwork::new(1).unwrap();
+    let cli = LocalForestCliFixture::new();
+    let home = cli.state.path();
+    symlink(nimsforest::binary(), home.join("forest")).unwrap();
+
+    let transcript = network.in_namespace(1, || {
+        follow_page(&read_page("docs/tutorial/nimsforest.md"), home, || local_shell(home))
+    });
+
+    for expected in [r#"{"status":"ok"}"#, "1 parked event", "shop has been torn down"] {
         assert!(transcript.contains(expected), "{expected}: {transcript}");
     }
 }

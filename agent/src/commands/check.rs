@@ -11,7 +11,6 @@ use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 use forest_core::health::{HealthCheckName, HealthReport, ReconcileStepName, ReportedHealthCheckResult};
 use forest_core::output::{CheckOutput, DryRunStepName, DryRunStepOutcome, DryRunStepPrediction};
-use forest_core::spec::server_config::ConfiguredServer;
 use forest_host::supervisor::ChildCommand;
 
 use super::output::{print_json, print_sanitized, should_use_colour, styled_table};
@@ -328,7 +327,7 @@ async fn validate_server_config(settings: &AgentSettings, binary: &Path) -> Resu
     launch_spec.write()?;
 
     nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await?;
-    nats_server::check_options(&options, binary, ConfiguredServer::Engine).await
+    nats_server::check_options(&options, binary).await
 }
 
 fn render(lines: &[DryRunStepPrediction], colour: bool) -> String {

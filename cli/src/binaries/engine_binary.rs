@@ -12,7 +12,6 @@ use forest_basics::version::NatsVersion;
 
 use crate::args::{NodeBinaryAndMachineArgs, engine_option};
 use crate::binaries::binary_search::{candidate_paths, runs_on_linux};
-use crate::binaries::download::MAX_DOWNLOAD_BYTES;
 use crate::binaries::file::read_binary;
 use crate::binaries::nats_release::NIMSFOREST_VERSION;
 use crate::binaries::server_download::{NatsServerDownloadOutcome, NatsServerDownloader};

@@ -2,12 +2,7 @@
 
 use crate::binaries::download::MAX_DOWNLOAD_BYTES;
 use crate::error::CliError;
-use forest_basics::binary::EngineKind;
-use forest_basics::binary_location::BinaryLocation;
-use forest_basics::id::ForestId;
-use forest_basics::reason::Reason;
-use forest_basics::version::NatsVersion;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Reads a binary into memory.
 ///

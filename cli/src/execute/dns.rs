@@ -2,12 +2,8 @@
 
 use super::Executor;
 use crate::error::CliError;
-use crate::machines::services::ManagedHostnames;
-use crate::plan::locked_out_clients::ClientAccessChange;
-use crate::plan::{Operation, Plan};
 use crate::ui::progress::ProgressReporter;
 use forest_basics::id::NodeId;
-use forest_core::rpc::ListClients;
 use std::time::Duration;
 
 /// Publishes the active members and withdraws the `withdrawn` ones. Returns the time for which clients may still use

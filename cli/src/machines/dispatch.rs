@@ -1,7 +1,5 @@
 //! Finds the provider of a forest, and runs a command with it.
 
-use std::path::Path;
-
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_core::diagnosis::ForestReach;
@@ -10,7 +8,7 @@ use forest_core::spec::MachineProviderKind;
 use forest_shared_file::SharedFile as _;
 use futures::FutureExt as _;
 
-use super::context::{CliCommandContext, ForestAccess, OpenedForest, open_configured_registry};
+use super::context::{CliCommandContext, ForestAccess, OpenedForest};
 use super::hetzner::context::HetznerProvider;
 use super::local::LocalForestProvider;
 use super::new_operators::follow_new_operators;
@@ -23,7 +21,6 @@ use super::ssh::{self, SshProvider};
 use super::{Provider, unmanaged};
 use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
-use crate::host::environment::EnvironmentVariables;
 use crate::record::artifacts::is_safe_file_name;
 use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
 use crate::share::registry_client::RegistryClient;

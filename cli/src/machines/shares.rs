@@ -1,27 +1,15 @@
 //! Opens the places in which a forest may be registered: this machine, its built-in share, or the configured share.
 
-use super::context::{CliCommandContext, ForestAccess, OpenedForest, open_configured_registry};
-use super::hetzner::context::HetznerProvider;
+use super::context::{CliCommandContext, open_configured_registry};
 use super::local::LocalForestProvider;
 use super::new_operators::follow_new_operators;
-use super::services::LocalProcesses as _;
-use super::shutdown::ForestShutdown;
+use super::ssh::SshProvider;
 use super::ssh::share::{self, built_in_forests};
-use super::ssh::{self, SshProvider};
-use super::{Provider, unmanaged};
-use crate::config::EngineBinarySelectionConfig;
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
-use crate::record::artifacts::is_safe_file_name;
-use crate::record::{ForestLifecycleStatus, ForestRecord, deployment};
 use crate::share::registry_client::RegistryClient;
-use crate::ui::CliCommandResult;
 use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
-use forest_core::diagnosis::ForestReach;
-use forest_core::registry::Registry;
-use forest_core::spec::MachineProviderKind;
-use forest_shared_file::SharedFile as _;
 use futures::FutureExt as _;
 use std::path::Path;
 

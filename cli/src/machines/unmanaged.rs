@@ -12,7 +12,7 @@ use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::record::ForestRecord;
 use crate::share::registry_client::RegistryClient;
-use crate::transport::probe::{NodeProbeAddress, NodeProbeHttpClient};
+use crate::transport::probe::NodeProbeHttpClient;
 
 /// Opens a forest that morpheus did not plant.
 ///

@@ -1,12 +1,11 @@
 //! The width and the colours to which output is fitted.
 
-use std::io::{self, IsTerminal};
+use std::io::{self};
 use std::ops::Range;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::colour::Colour;
-use crate::host::environment::EnvironmentVariables;
 
 /// The narrowest terminal to which text is fitted. A serial console reports a width of 0.
 const MIN_WIDTH: u16 = 30;

@@ -577,7 +577,7 @@ reasons_with_those_of_commands! {
     DeclarationDrift = "declaration_drift",
         "run `morpheus apply -f FILE`, or first copy the current values from `morpheus export FOREST --streams`";
     /// A stream or a bucket has reached `max_bytes`, refuses new messages, and will not make room by itself.
-    StreamFull = "stream_full", "raise its max_bytes or max_msgs";
+    StreamFull = "stream_full", "raise its max_bytes";
     /// An account has no room for another message within `max_file` or `max_mem`.
     AccountFull = "account_full", "raise the limit in the spec and run `morpheus apply -f FILE`, or delete messages";
     /// An account is above 85 % of `max_file` or `max_mem`.

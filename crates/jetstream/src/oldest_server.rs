@@ -2,18 +2,12 @@
 
 use crate::api::node_tag;
 use crate::client::NatsClient;
-use crate::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
-use crate::hedge::hedge_request;
+use crate::error::{NatsResult, NatsServerRequestError};
 use crate::meta_leader::MetaLeaderClient;
 use crate::system::{fetch_meta_group, fetch_server_info};
 use forest_basics::version::NatsVersion;
 use forest_basics::wait::Poller;
-use forest_core::nats::monitor::{Accstatz, Connz, ConnzEntry, Jsz, Routez, ServerPingInfo};
-use serde::Serialize;
-use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use sha2::Digest;
 use std::time::Duration;
 
 /// Transfers meta leadership to the node with the oldest server version, unless the leader has that version.

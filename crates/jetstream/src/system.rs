@@ -5,16 +5,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use forest_basics::version::NatsVersion;
-use forest_basics::wait::Poller;
 use forest_core::nats::monitor::{Accstatz, Connz, ConnzEntry, Jsz, Routez, ServerPingInfo};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::api::node_tag;
 use crate::client::NatsClient;
-use crate::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
+use crate::error::{NatsRequestErrorCause, NatsResult};
 use crate::hedge::hedge_request;
 
 pub(crate) const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";

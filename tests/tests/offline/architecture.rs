@@ -305,7 +305,7 @@ fn paths_in_the_architecture_map_and_the_contributors_guide_exist() {
 fn every_finding_is_cited_by_the_code_that_works_around_it() {
     let citing = files().into_iter().filter(|file| file.ends_with(".rs") || file.ends_with(".md"));
     let text: String = citing.map(|file| read(&file)).collect();
-    let mut uncited = files();
+    let mut uncited = Vec::from_iter(files());
     uncited.retain(|file| file.starts_with("findings/") && !text.contains(file.as_str()));
     assert_eq!(uncited, [""; 0], "cite each at its workaround, or delete it");
 }

@@ -10,7 +10,7 @@ use forest_core::nats::monitor::HealthzDetails;
 use forest_core::streams::{AssignedStreams, StreamHealthReport, StreamInventory, StreamServerResponses};
 use forest_jetstream::api::BOOTSTRAP_STREAM;
 use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
+use forest_jetstream::error::NatsResult;
 use forest_jetstream::monitor::MonitoringClient;
 use futures::future::{join_all, try_join_all};
 use serde_json::Value;

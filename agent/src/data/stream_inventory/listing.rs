@@ -4,13 +4,12 @@
 //! under `missing`, which `STREAM.NAMES` and `CONSUMER.NAMES` return at once (measured with 2.12.8 and 2.15.1).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use forest_core::streams::{AssignedStreams, StreamServerResponses};
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::{NatsApiErrorKind, NatsResult};
-use futures::future::{join_all, try_join_all};
-use serde_json::Value;
+use futures::future::join_all;
 use tokio::time::timeout;
 
 use super::timeouts::PHASE_TIMEOUT;

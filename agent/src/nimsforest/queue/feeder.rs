@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use forest_basics::wait::Poller;
 use forest_core::streams::BUILT_IN_SUBJECTS;
-use forest_host::supervisor::ChildLogFilter;
 use forest_jetstream::client::NatsClient;
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
@@ -27,12 +26,10 @@ use super::upkeep::QueueUpkeep;
 use super::{conversion, history};
 use crate::context::NodeContext;
 use crate::nimsforest::internals::wiring::Wiring;
-use crate::nimsforest::internals::{ConnectionLost, Sampler};
 use crate::nimsforest::process::forest_yaml::ForestYaml;
 use crate::nimsforest::process::installed_config;
 use crate::nimsforest::streams::{self, RIVER};
 use crate::node::ObservedNodeState;
-use crate::node::nimsforest::queue::EventQueueHandle;
 use crate::timeouts::QUICK_REQUEST_TIMEOUT;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);

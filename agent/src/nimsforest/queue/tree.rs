@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use forest_basics::time::doubling_delay;
 use forest_basics::wait::Poller;
 use forest_core::health::{ComponentResults, ParkCause};

@@ -8,20 +8,12 @@ mod stops;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::http::StatusCode;
-use forest_basics::fault::Fault;
-use forest_basics::reason::Reason;
-use forest_core::health::{
-    FinishedEvents, NimsforestEventsReport, NimsforestExitReport, NimsforestFailure, ParkCause,
-};
-use forest_core::nats::subjects::subject_covers;
-use forest_core::streams::{format_count, format_name_list};
-use jiff::{SignedDuration, Timestamp};
+use forest_core::health::{FinishedEvents, NimsforestExitReport, ParkCause};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
-pub use self::stops::{RunEnd, STOP_WAIT_LIMIT};
-use super::event_life::{EventLife, EventObservation};
+pub use self::stops::{FeedPause, RunEnd, STOP_WAIT_LIMIT};
+use super::event_life::EventObservation;
 use super::ledger::{EventId, EventLedger};
 
 /// Time without progress after which a batch is reported.
@@ -190,10 +182,12 @@ impl EventQueueHandle {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use jiff::Timestamp;
     use tokio::time::advance;
 
     use super::ledger_access::LEDGER_TIMEOUT;
     use super::*;
+    use crate::node::nimsforest::event_life::EventLife;
 
     const EVENT: EventId = EventId { seq: 4, stored_at: Timestamp::UNIX_EPOCH };
 

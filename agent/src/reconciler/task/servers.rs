@@ -1,40 +1,11 @@
 //! Merges what the supervisors and the prober report about the servers into the observed state.
 
-use super::{Publish, Reconciler};
-use crate::config::AgentSettings;
+use super::Reconciler;
 use crate::nimsforest::process::run_tracking::track_runs;
 use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
-use crate::reconciler::checks::HealthCheckInputs;
-use crate::reconciler::children::{ChildStatusReceivers, ChildSupervisors};
-use crate::reconciler::diagnosis::EngineExitDiagnoser;
-use crate::reconciler::disk_guard::{DiskGuardInputs, FullDiskGuard};
-use crate::reconciler::engine_guard::{EngineGuardEvent, stop_reason};
-use crate::reconciler::host_changes::HostChangeDetector;
-use crate::reconciler::inbox::{InboxMessage, ReconcilerInbox};
-use crate::reconciler::kernel_events::HostChange;
-use crate::reconciler::peer_changes::PendingPeerChanges;
-use crate::reconciler::publish::{NodeStatusPublisher, ReconcilerOutputs};
-use crate::reconciler::registry_watcher::RegistryChangeReceiver;
-use crate::reconciler::schedule::{PeriodicPassSchedule, PeriodicWork};
-use crate::reconciler::server_monitor::{RunningServerMonitor, StoreDirectory};
-use crate::reconciler::step_runner::{FinishedStepJob, ReconcileStepRunner, ShareAccess};
-use crate::reconciler::steps::{
-    OrderedSteps, ReconcileStepCheckOutcome, ReconcileStepSyncStatus, StepRequest,
-};
-use crate::reconciler::systemd::SystemdNotifier;
-use crate::reconciler::timers::{HEARTBEAT_INTERVAL, ReconcilerTimers};
 use crate::servers::engine::configured_engine;
-use crate::servers::ingress::drain::drain_clients;
-use forest_basics::fault::Fault;
-use forest_basics::reason::Reason;
-use forest_core::health::{AgentStep, ReconcileStepName};
-use forest_core::output::EventSubject;
-use forest_host::signals::StopOrReloadSignal;
-use forest_host::supervisor::ChildProcessControlRequest;
-use futures::FutureExt;
-use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use forest_core::health::ReconcileStepName;
+use std::time::Instant;
 
 impl Reconciler {
     pub(super) fn handle_child_status(&mut self, child: ChildProcessName) {

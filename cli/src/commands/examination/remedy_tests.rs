@@ -290,8 +290,8 @@ fn forest_of_dead_machines_leads_to_the_runbook_and_not_to_a_repair() {
 fn replacement_is_named_without_an_inspection_of_the_machine() {
     let scene = Scene::of(&ModelForest::of(3).with_power(3, Power::Dead));
     let mut state = scene.state();
-    state.provider = Some(forest_core::spec::MachineProviderKind::Hetzner);
-    state.nodes[2].machine = forest_core::diagnosis::MachineState::Uninspected;
+    state.provider = Some(MachineProviderKind::Hetzner);
+    state.nodes[2].machine = MachineState::Uninspected;
     let next = diagnose(&state).problems.remove(0).remedy.next;
     assert!(next.contains("node repair") && next.contains("node replace"), "{next}");
 }

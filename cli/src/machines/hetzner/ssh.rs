@@ -4,10 +4,8 @@
 //! All requests and scripts of a command share one connection to each server.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use forest_basics::id::ForestId;
 use forest_basics::reason::Reason;
 use forest_hetzner::types::CloudServer;
 use tokio::process::Command;
@@ -20,8 +18,6 @@ use crate::error::CliError;
 use crate::host::atomic_file;
 use crate::host::environment::EnvironmentVariables;
 use crate::machines::ssh::client::SshClient;
-use crate::machines::ssh::connection::SshConnection;
-use crate::record::ForestRecord;
 use crate::transport::hosts::ProviderReportedAddress;
 use crate::transport::probe::has_ipv6;
 use crate::transport::ssh::{SshCommandBuilder, quote_option_path};

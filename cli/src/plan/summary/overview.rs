@@ -12,7 +12,7 @@ use super::{ChangeAction, ChangeTopic, PlanSummary, PlannedChange};
 use crate::ui::Text;
 
 /// The detail of a new node whose machine needs no description.
-pub(super) const NEW_NODE: &str = "a new node";
+pub(in crate::plan) const NEW_NODE: &str = "a new node";
 /// The settings that say nothing about where backups go. The variables of the credentials are among the uploads.
 const BUCKET_DETAILS: [&str; 3] = ["backup.region", "backup.access_key_id", "backup.secret_access_key"];
 

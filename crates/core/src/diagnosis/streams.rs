@@ -237,9 +237,6 @@ impl StreamProblem {
             Reason::StreamSingleCopy => change("set num_replicas to 3", "stream edit STREAM --replicas 3")
                 .followed_by(", also in any application that creates the stream"),
 
-            Reason::StreamFull if facts.limit.as_deref() == Some("max_msgs") => {
-                change("raise max_msgs", "stream edit STREAM --max-msgs COUNT")
-            }
             Reason::StreamFull => change("raise max_bytes", "stream edit STREAM --max-bytes SIZE"),
             Reason::LimitReached => match (facts.limit.as_deref(), &facts.spec_key) {
                 (Some(limit), Some(key)) => apply_after(&format!("raise {limit} under {key} in the spec")),

@@ -12,9 +12,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use forest_basics::yaml::{ConfigField, ConfigProblem, edit};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use forest_basics::yaml::edit;
 use serde_json::{Map, Value, json};
 
 use super::forest_yaml::{Component, ComponentKind, ForestYaml};

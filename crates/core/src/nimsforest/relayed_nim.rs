@@ -1,12 +1,8 @@
 //! The settings of a nim that works on several events at once, and the names of its [copies](super::copies).
 
-use crate::nats::subjects::subjects_overlap;
-use forest_basics::yaml::{ConfigField, ConfigProblem, edit};
+use forest_basics::yaml::{ConfigField, ConfigProblem};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
-use std::path::Path;
 
 /// The most copies of a nim. A kill repeats at most this many events of a tree.
 pub const MAX_COPIES: usize = 32;

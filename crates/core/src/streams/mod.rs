@@ -442,7 +442,8 @@ pub struct ConsumerProgress {
 
 impl ConsumerProgress {
     /// Returns the number of messages that are undelivered or await an acknowledgement.
-    fn backlog(self) -> u64 {
+    #[must_use]
+    pub fn backlog(self) -> u64 {
         self.undelivered.saturating_add(self.ack_pending)
     }
 }

@@ -572,13 +572,11 @@ fn stream_at_its_limit_is_full_only_if_it_will_not_make_room() {
 }
 
 #[test]
-fn stream_is_full_when_it_refuses_large_messages_or_has_reached_its_count() {
+fn stream_is_full_when_it_refuses_large_messages() {
     for (limits, reason) in [
         (json!({"max_bytes": 1_048_576}), "stream_full"),
         (json!({"max_bytes": 1_048_576, "max_msg_size": 4096}), ""),
         (json!({"max_bytes": 2_000_000}), ""),
-        (json!({"max_msgs": 5000}), "stream_full"),
-        (json!({"max_msgs": 5001}), ""),
     ] {
         let mut report = orders(1, "n1", &[]);
         report["config"] = limits;

@@ -28,7 +28,6 @@ use crate::client::NatsClient;
 use crate::error::NatsResult;
 use crate::leadership::LeaderMover;
 use crate::observer::ClusterObserver;
-use crate::system;
 pub use claim::wait_for_departed_mover;
 pub use goal::{ReplicaCountGoal, ReplicaGoal, ReplicaGoals};
 pub use plan::needs_resizing;

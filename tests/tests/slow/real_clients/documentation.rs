@@ -15,11 +15,11 @@ use forest_tests::cloud::CapturedCommandOutput;
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::executables::{built_binary, copy_executable};
 use forest_tests::netns::SimulatedHostsBridgeNetwork;
-use forest_tests::{nats, nimsforest};
 use forest_tests::s3_server::{BACKUP_URL, S3Implementation, S3Server};
 use forest_tests::ssh::SimulatedSshMachines;
 use forest_tests::wait::wait_for_value;
 use forest_tests::webhook::WebhookReceiver;
+use forest_tests::{nats, nimsforest};
 
 use super::programs::test_file;
 use crate::common::backup::stored_message_count;

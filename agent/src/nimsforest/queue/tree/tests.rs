@@ -121,7 +121,7 @@ impl Tree for &FakeTree {
                 u64::from(verdict == Verdict::Finished);
             if matches!(verdict, Verdict::Outage(..)) && batch.len() == 1 {
                 attempt.unhandled_leaves =
-                    vec![Leaf { subject: "song".to_owned(), payload: Bytes::new(), nim: None }];
+                    vec![Leaf { subject: "song".to_owned(), payload: "".into(), nim: None }];
             }
             attempt.verdicts.push(Some(verdict));
             attempt.duration += self.time_per_event;

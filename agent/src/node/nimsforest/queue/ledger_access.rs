@@ -1,21 +1,12 @@
 //! The queue's calls that read and change the ledger, and that follow its way into its stream.
 
 use super::{EventQueueHandle, QueueState};
-use crate::node::nimsforest::event_life::{EventLife, EventObservation};
+use crate::node::nimsforest::event_life::EventLife;
 use crate::node::nimsforest::ledger::{EventId, EventLedger};
 use axum::http::StatusCode;
-use forest_basics::fault::Fault;
-use forest_basics::reason::Reason;
-use forest_core::health::{
-    FinishedEvents, NimsforestEventsReport, NimsforestExitReport, NimsforestFailure, ParkCause,
-};
-use forest_core::nats::subjects::subject_covers;
-use forest_core::streams::{format_count, format_name_list};
-use jiff::{SignedDuration, Timestamp};
-use std::collections::BTreeMap;
+use jiff::Timestamp;
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 /// Maximum wait for the ledger to be stored. Nothing may depend on its stream.
 pub(super) const LEDGER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,21 +1,15 @@
 //! Turns the state of the queue into its part of the health report, and into warnings.
 
 use super::{EventQueueHandle, QueueContents};
-use crate::node::nimsforest::event_life::{EventLife, EventObservation};
-use crate::node::nimsforest::ledger::{EventId, EventLedger};
-use axum::http::StatusCode;
+use crate::node::nimsforest::ledger::EventLedger;
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
-use forest_core::health::{
-    FinishedEvents, NimsforestEventsReport, NimsforestExitReport, NimsforestFailure, ParkCause,
-};
+use forest_core::health::{NimsforestEventsReport, NimsforestExitReport};
 use forest_core::nats::subjects::subject_covers;
 use forest_core::streams::{format_count, format_name_list};
 use jiff::{SignedDuration, Timestamp};
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
 
 /// Time for which an exit is reported. It outlasts the five minutes for which notifications are held back during a change.
 const EXIT_TTL: SignedDuration = SignedDuration::from_mins(10);

@@ -1,21 +1,10 @@
 //! The queue's calls that hold events back for a stop, and that judge the open ones after an exit.
 
 use super::{EventQueueHandle, OpenBatch, QueueState};
-use crate::node::nimsforest::event_life::{EventLife, EventObservation};
-use crate::node::nimsforest::ledger::{EventId, EventLedger};
-use axum::http::StatusCode;
-use forest_basics::fault::Fault;
-use forest_basics::reason::Reason;
-use forest_core::health::{
-    FinishedEvents, NimsforestEventsReport, NimsforestExitReport, NimsforestFailure, ParkCause,
-};
-use forest_core::nats::subjects::subject_covers;
-use forest_core::streams::{format_count, format_name_list};
-use jiff::{SignedDuration, Timestamp};
-use std::collections::BTreeMap;
+use crate::node::nimsforest::event_life::EventObservation;
+use forest_core::health::{NimsforestExitReport, NimsforestFailure, ParkCause};
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 /// Maximum time for which a planned stop waits for NimsForest's work. With the supervisor's grace period, it stays below
 /// `TimeoutStopSec` of the agent's unit.

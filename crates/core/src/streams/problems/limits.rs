@@ -102,30 +102,22 @@ pub(super) fn full_stream(
 
     let mut sighting = ProblemSighting::new(Reason::StreamFull, stream.name.clone(), Vec::new());
     sighting.key.position = Some((state.first_seq, state.last_seq));
-    if positive(config.max_msgs).is_some_and(|limit| state.messages >= limit) {
-        sighting.facts.limit = Some("max_msgs".to_owned());
-        return Some(sighting);
-    }
 
     let max_bytes = stream.settings.as_ref()?.max_bytes?;
     let room = max_bytes.saturating_sub(state.bytes);
     if is_overdue && room < MARKER_BYTES {
-        return Some(sighting.with_detail("it keeps keys that are past their age"));
+        return Some(sighting.with_detail("it keeps keys that are past their age".to_owned()));
     }
     if room < average_message_bytes(stream)? {
         return Some(sighting);
     }
 
-    let largest_message = positive(config.max_msg_size).unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES);
+    let largest_message =
+        u64::try_from(config.max_msg_size).ok().filter(|size| *size > 0).unwrap_or(DEFAULT_MAX_PAYLOAD_BYTES);
     if room < largest_message.min(max_bytes / LAST_PART) {
         return Some(
             sighting.with_detail(format!("it refuses messages of more than {}", format_bytes(room))),
         );
     }
     None
-}
-
-/// Returns a limit of the server, which writes 0 or -1 for none.
-fn positive(limit: i64) -> Option<u64> {
-    u64::try_from(limit).ok().filter(|limit| *limit > 0)
 }

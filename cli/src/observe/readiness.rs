@@ -161,7 +161,7 @@ pub(crate) mod tests {
         });
         let engine = json!({"kind": "nats-server", "version": null, "pid": 7, "restarts": 0, "last_exit": null, "log_tail": []});
         serde_json::from_value(json!({
-            "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
+            "status": "pass", "version": "1", "releaseId": "0.3.0", "serviceId": "n1", "forest_id": "grove",
             "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
             "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
             "node_id": "n1", "address": null, "uptime_seconds": 1, "step": step, "engine": engine, "checks": checks,

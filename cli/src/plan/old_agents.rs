@@ -23,7 +23,7 @@ impl Planner<'_> {
             "`{key}` needs forest-agent 0.3 or later, which is missing on {}; nothing was changed",
             format_node_list(&nodes)
         );
-        let next = format!("run `morpheus upgrade {}` first", self.observed.document.forest);
+        let next = format!("run `morpheus upgrade {} --bundled-agent` first", self.observed.document.forest);
         Err(CliError::new(Reason::NotSupported, message).with_next(next))
     }
 }

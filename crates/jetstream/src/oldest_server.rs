@@ -7,7 +7,6 @@ use crate::meta_leader::MetaLeaderClient;
 use crate::system::{fetch_meta_group, fetch_server_info};
 use forest_basics::version::NatsVersion;
 use forest_basics::wait::Poller;
-use sha2::Digest;
 use std::time::Duration;
 
 /// Transfers meta leadership to the node with the oldest server version, unless the leader has that version.

@@ -160,7 +160,8 @@ fn agent_check_command_reports_on_every_startup_step_and_creates_no_files() {
             "witness",
             "engine",
             "ingress",
-            "tls_ports"
+            "tls_ports",
+            "private_port"
         ]
     );
     let step_named = |name: &str| steps.iter().find(|step| step["name"] == name).unwrap();

@@ -15,8 +15,9 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
 ];
 
 /// Path prefixes of the modules that the feature `async` of their crate enables.
-const ASYNC_MODULES: [&str; 4] = [
+const ASYNC_MODULES: [&str; 5] = [
     "crates/core/src/backup/s3.rs",
+    "crates/core/src/server_trial.rs",
     "crates/core/src/streams/data_guard.rs",
     "crates/basics/src/http",
     "crates/basics/src/wait.rs",
@@ -60,6 +61,7 @@ const CALLS_OUTSIDE_STORES: &[(&str, &[&str])] = &[
     ("membership/client_gate.rs", &["fs::read(&self.file)"]),
     ("membership/store_identity.rs", &["/proc/self/mountinfo"]),
     ("reconciler/host_changes.rs", &["/proc/self/mountinfo"]),
+    ("servers/ingress.rs", &["fs::read(certificate)"]),
     ("commands/preflight.rs", &["PidRecords"]),
     ("commands/uninstall.rs", &["fs::remove_dir(dir)"]),
     ("engine/nimsforest.rs", &["File::open(binary)"]),

@@ -8,7 +8,6 @@ use crate::node::nimsforest::queue::EventQueueHandle;
 use forest_basics::wait::Poller;
 use forest_host::supervisor::ChildLogFilter;
 use forest_jetstream::client::NatsClient;
-use futures::StreamExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;

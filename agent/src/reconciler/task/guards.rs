@@ -7,7 +7,6 @@ use crate::reconciler::engine_guard::{EngineGuardEvent, stop_reason};
 use forest_core::health::ReconcileStepName;
 use forest_core::output::EventSubject;
 use forest_host::supervisor::ChildProcessControlRequest;
-use futures::FutureExt;
 
 impl Reconciler {
     /// Stops the engine if it must not run, regardless of the state of the reconcile steps.

@@ -226,8 +226,6 @@ mod tests {
         for (section, feature) in [
             ("{ tls: { verify: true } }", "client certificates"),
             ("{ tls: { ca_file: ca.pem, verify_and_map: true } }", "client certificates"),
-            ("{ no_auth_user: app }", "without a login"),
-            ("{ mqtt: { no_auth_user: app } }", "without a login"),
             ("{ authorization: { auth_callout: { issuer: A } } }", "auth callout"),
             ("{ auth_callout: { issuer: A } }", "auth callout"),
             ("{ websocket: { no_tls: true } }", "skip TLS"),

@@ -23,10 +23,12 @@ pub async fn connect(
         return Ok(MetaLeaderClient::Login(nats));
     }
 
-    let group = observed.cluster.view.meta_group.as_ref();
-    let address = group.and_then(|group| route_address(settings, &observed.share, &group.leader));
-    let no_leader = || NatsServerRequestError::new("request to the meta leader", "no leader is known");
-    address.map(MetaLeaderClient::Route).ok_or_else(no_leader)
+    let failure = |cause: &str| NatsServerRequestError::new("request to the meta leader", cause);
+    let Some(group) = &observed.cluster.view.meta_group else { return Err(failure("no leader is known")) };
+    match route_address(settings, &observed.share, &group.leader) {
+        Some(address) => Ok(MetaLeaderClient::Route(address)),
+        None => Err(failure(&format!("the address of {} is not known", group.leader))),
+    }
 }
 
 /// Returns the address at which `server`, an engine or another node's witness, accepts routes.
@@ -35,13 +37,15 @@ pub fn route_address(settings: &AgentSettings, share: &ObservedShare, server: &s
         return Some(settings.listen.cluster);
     }
     let peers = share.peers();
-    let peer = |node: &str| peers.peers.iter().find(|peer| peer.id.as_str() == node);
-    if let Some(peer) = peer(server) {
+    let find_peer = |node: &str| peers.peers.iter().find(|peer| peer.id.as_str() == node);
+    if let Some(peer) = find_peer(server) {
         return Some(peer.cluster_addr());
     }
 
     let record = share.cluster_record()?;
     let retiring = record.leaving.iter().flat_map(|leaving| &leaving.witness);
     let witness = record.witness.iter().chain(retiring).find(|witness| witness.name == server)?;
-    Some(SocketAddr::new(peer(&witness.node)?.address.ip(), settings.witness_listen().cluster.port()))
+    let host = find_peer(&witness.node)?;
+    // All nodes use the same port for a witness.
+    Some(SocketAddr::new(host.address.ip(), settings.witness_listen().cluster.port()))
 }

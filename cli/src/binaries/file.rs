@@ -1,8 +1,9 @@
 //! Reads the file of a binary.
 
+use std::path::Path;
+
 use crate::binaries::download::MAX_DOWNLOAD_BYTES;
 use crate::error::CliError;
-use std::path::Path;
 
 /// Reads a binary into memory.
 ///

@@ -46,9 +46,18 @@ pub fn locate_config(explicit_path: Option<&Path>, env: &EnvironmentVariables) -
     let searched: Vec<PathBuf> =
         [home, xdg.clone(), Some(PathBuf::from(SYSTEM_CONFIG_PATH))].into_iter().flatten().collect();
     ConfigFileSearchResult {
-        path: searched.iter().find(|path| path.exists()).cloned(),
+        path: searched.iter().find(|path| may_exist(path)).cloned(),
         searched,
         path_for_new_file: xdg.unwrap_or_else(|| PathBuf::from(SYSTEM_CONFIG_PATH)),
+    }
+}
+
+/// A file of the user's that cannot be examined must not give way to another one, which may name another share. The system's
+/// file comes last, and on a node only root can look for it.
+fn may_exist(path: &Path) -> bool {
+    match path.try_exists() {
+        Ok(exists) => exists,
+        Err(err) => err.kind() != std::io::ErrorKind::NotADirectory && path != Path::new(SYSTEM_CONFIG_PATH),
     }
 }
 

@@ -1,10 +1,12 @@
 //! Publishes the nodes' addresses in DNS, and waits for resolvers to notice.
 
+use std::time::Duration;
+
+use forest_basics::id::NodeId;
+
 use super::Executor;
 use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
-use forest_basics::id::NodeId;
-use std::time::Duration;
 
 /// Publishes the active members and withdraws the `withdrawn` ones. Returns the time for which clients may still use
 /// the earlier records.

@@ -1,5 +1,11 @@
 //! Opens the places in which a forest may be registered: this machine, its built-in share, or the configured share.
 
+use std::path::Path;
+
+use forest_basics::id::ForestId;
+use forest_basics::reason::Reason;
+use futures::FutureExt as _;
+
 use super::context::{CliCommandContext, open_configured_registry};
 use super::local::LocalForestProvider;
 use super::new_operators::follow_new_operators;
@@ -8,10 +14,6 @@ use super::ssh::share::{self, built_in_forests};
 use crate::error::CliError;
 use crate::host::environment::EnvironmentVariables;
 use crate::share::registry_client::RegistryClient;
-use forest_basics::id::ForestId;
-use forest_basics::reason::Reason;
-use futures::FutureExt as _;
-use std::path::Path;
 
 /// Opens the local provider. Returns `None` if this host does not support local forests.
 pub(super) fn open_local_provider(

@@ -73,8 +73,9 @@ impl Planner<'_> {
         }
 
         // An interrupted move keeps its destination. Any other host has just failed.
-        let has_failed = |node: &NodeId| (node == host) != document.proposes_share_move();
-        let to = able.iter().min_by_key(|node| (!self.stays(node), has_failed(node))).cloned();
+        let is_second_choice =
+            |node: &NodeId| if document.proposes_share_move() { node != host } else { node == host };
+        let to = able.iter().min_by_key(|node| (!self.stays(node), is_second_choice(node))).cloned();
         if let Some(outage) = &observed.share_outage
             && to.is_none()
             && self.plan.started_nodes().is_empty()
@@ -110,9 +111,12 @@ impl Planner<'_> {
                 .filter(|report| report.checks[HealthCheckName::ShareMounted].has_reason(reason))
                 .count()
         };
-        count(Reason::ShareMoving) > 0
-            || count(Reason::ShareHostUnreachable) * 2 > others.len()
-                && !self.plan.started_nodes().contains(host)
+        if count(Reason::ShareMoving) > 0 {
+            return true;
+        }
+
+        let is_lost_to_majority = count(Reason::ShareHostUnreachable) * 2 > others.len();
+        is_lost_to_majority && !self.plan.started_nodes().contains(host)
     }
 
     fn stays(&self, node: &NodeId) -> bool {

@@ -1,13 +1,15 @@
 //! Makes the server with the oldest version the meta leader.
 
+use std::time::Duration;
+
+use forest_basics::version::NatsVersion;
+use forest_basics::wait::Poller;
+
 use crate::api::node_tag;
 use crate::client::NatsClient;
 use crate::error::{NatsResult, NatsServerRequestError};
 use crate::meta_leader::MetaLeaderClient;
 use crate::system::{fetch_meta_group, fetch_server_info};
-use forest_basics::version::NatsVersion;
-use forest_basics::wait::Poller;
-use std::time::Duration;
 
 /// Transfers meta leadership to the node with the oldest server version, unless the leader has that version.
 ///

@@ -1,7 +1,8 @@
 //! The time limit for each phase of an inventory.
 
-use forest_jetstream::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use std::time::Duration;
+
+use forest_jetstream::error::{NatsRequestErrorCause, NatsResult, NatsServerRequestError};
 use tokio::time::timeout;
 
 /// Timeout for reading the servers, and again for listing the consumers. Both together must stay below the five seconds

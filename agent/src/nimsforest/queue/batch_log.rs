@@ -12,7 +12,8 @@ use crate::node::nimsforest::ledger::EventId;
 use crate::node::nimsforest::queue::BatchProgress;
 use crate::servers::engine::log_cursor::LogCursor;
 
-/// Time for which a batch postpones the rotation of the log. A longer one logs too seldom to lose a line in it.
+/// Time for which a batch postpones the rotation of the log, which can lose a line that is written at that moment. A batch
+/// that takes longer is waiting for something and logs little, so the log need not grow on its account.
 const ROTATION_DELAY: Duration = Duration::from_secs(2);
 
 /// The part of NimsForest's log that begins with a batch.
@@ -31,15 +32,18 @@ impl<'a> BatchLog<'a> {
         Self { process, cursor, opened_at: Instant::now(), rotation_hold }
     }
 
-    /// Calls `read` with each new line. No line is lost if this is cancelled.
-    pub(super) async fn read(&mut self, mut read: impl FnMut(&str)) {
-        self.rotation_hold.take_if(|_| self.opened_at.elapsed() >= ROTATION_DELAY);
+    /// Calls `on_line` with each new line. No line is lost if this is cancelled.
+    pub(super) async fn read(&mut self, mut on_line: impl FnMut(&str)) {
+        if self.opened_at.elapsed() >= ROTATION_DELAY {
+            self.rotation_hold = None;
+        }
+
         loop {
-            let lines = self.cursor.take_lines().await;
-            if lines.is_empty() {
+            let text = self.cursor.take_lines().await;
+            if text.is_empty() {
                 return;
             }
-            lines.lines().for_each(&mut read);
+            text.lines().for_each(&mut on_line);
         }
     }
 

@@ -1,17 +1,19 @@
 //! The NimsForest process that is being fed, and the way in which the end of its work is found.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use forest_basics::wait::Poller;
+use forest_host::supervisor::ChildLogFilter;
+use forest_jetstream::client::NatsClient;
+use tokio::sync::watch;
+
 use super::turns::Turns;
 use crate::context::NodeContext;
 use crate::nimsforest::internals::wiring::Wiring;
 use crate::nimsforest::internals::{ConnectionLost, Sampler};
 use crate::node::nimsforest::queue::EventQueueHandle;
-use forest_basics::wait::Poller;
-use forest_host::supervisor::ChildLogFilter;
-use forest_jetstream::client::NatsClient;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
-use tokio::sync::watch;
 
 /// Time for which the assumptions about NimsForest's internals may fail before events are fed without them.
 const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,12 +1,13 @@
 //! Keeps the engine from running when it must not, as on a full disk.
 
+use forest_core::health::ReconcileStepName;
+use forest_core::output::EventSubject;
+use forest_host::supervisor::ChildProcessControlRequest;
+
 use super::Reconciler;
 use crate::node::ChildProcessName;
 use crate::reconciler::disk_guard::DiskGuardInputs;
 use crate::reconciler::engine_guard::{EngineGuardEvent, stop_reason};
-use forest_core::health::ReconcileStepName;
-use forest_core::output::EventSubject;
-use forest_host::supervisor::ChildProcessControlRequest;
 
 impl Reconciler {
     /// Stops the engine if it must not run, regardless of the state of the reconcile steps.

@@ -1,13 +1,15 @@
 //! Decides when the reconciler makes a pass, and lets it slow down while the node is idle.
 
+use std::time::Instant;
+
+use forest_core::health::ReconcileStepName;
+
 use super::{Publish, Reconciler};
 use crate::reconciler::kernel_events::HostChange;
 use crate::reconciler::registry_watcher::RegistryChangeReceiver;
 use crate::reconciler::schedule::PeriodicWork;
 use crate::reconciler::step_runner::ShareAccess;
 use crate::reconciler::timers::ReconcilerTimers;
-use forest_core::health::ReconcileStepName;
-use std::time::Instant;
 
 impl Reconciler {
     /// Starts the checks that a change of this host calls for. The node stays idle unless they find drift.

@@ -1,11 +1,13 @@
 //! Merges what the supervisors and the prober report about the servers into the observed state.
 
+use std::time::Instant;
+
+use forest_core::health::ReconcileStepName;
+
 use super::Reconciler;
 use crate::nimsforest::process::run_tracking::track_runs;
 use crate::node::{ChildProcessName, NodeHealthProbeResult, ObservedNodeState, ProberReport};
 use crate::servers::engine::configured_engine;
-use forest_core::health::ReconcileStepName;
-use std::time::Instant;
 
 impl Reconciler {
     pub(super) fn handle_child_status(&mut self, child: ChildProcessName) {

@@ -128,16 +128,21 @@ impl MachineOrder for HetznerOrder<'_> {
         }
         // An upload may have outlasted a teardown.
         let is_removed = || read_membership() == Ok(NewNodesConcurrentRemovalStatus::ForestRemoved);
-        if is_torn_down || !uploads.is_empty() && is_removed() {
+        if is_torn_down || (!uploads.is_empty() && is_removed()) {
             let files: Vec<String> = record.artifacts().map(|artifact| artifact.file.clone()).collect();
-            share.update(|registry| {
+            let cleanup = share.update(|registry| {
                 provider.delete_from_share(registry, &files);
                 Ok(None)
-            })?;
+            });
+            // The teardown is what the operator must hear of.
+            if !is_torn_down {
+                cleanup?;
+            }
         }
 
         let servers = match (result, uploaded) {
             (Err(error), _) if is_torn_down => return Err(error),
+            // Servers that exist wait for the upload and cost money, which this error says.
             (_, Err(error)) => return Err(provider.name_waiting_servers(record, nodes, error).await),
             (result, Ok(())) => result?,
         };

@@ -103,9 +103,7 @@ fn parse_value(field: &ConfigField<'_>, secret_keys: &[&str]) -> Result<Value, C
     let Ok(pairs) = field.pairs() else { return parse_scalar(field) };
     let mut entries = Map::new();
     for (key, field) in pairs {
-        // nats-server has no escape sequences in keys.
-        if key.is_empty() || !key.bytes().all(|byte| matches!(byte, b' '..=b'~') && !b"\"\\".contains(&byte))
-        {
+        if !is_valid_key(key) {
             return Err(field.problem("has an invalid key", "use printable ASCII without `\"` and `\\`"));
         }
         let is_secret = secret_keys.contains(&key.to_ascii_lowercase().as_str());
@@ -113,6 +111,12 @@ fn parse_value(field: &ConfigField<'_>, secret_keys: &[&str]) -> Result<Value, C
         entries.insert(key.to_owned(), value);
     }
     Ok(entries.into())
+}
+
+/// nats-server has no escape sequences in keys.
+fn is_valid_key(key: &str) -> bool {
+    let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    is_printable && !key.is_empty() && !key.contains(['"', '\\'])
 }
 
 fn parse_scalar(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
@@ -124,15 +128,21 @@ fn parse_scalar(field: &ConfigField<'_>) -> Result<Value, ConfigProblem> {
     if url_credential(text).is_some_and(|credential| secret_name(credential).is_none()) {
         return Err(literal_secret_problem(field, SECRET_SOURCES));
     }
-    let number = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
-    let flag = raw::parse_bool(text);
-    Ok(number.map(Value::from).or(flag.map(Value::from)).unwrap_or_else(|| text.into()))
+
+    // Text such as `007` would lose its zeros as a number.
+    if let Ok(number) = text.parse::<i64>()
+        && number.to_string() == text
+    {
+        return Ok(number.into());
+    }
+    Ok(raw::parse_bool(text).map_or_else(|| text.into(), Value::from))
 }
 
 /// Returns the password or token in a URL.
 fn url_credential(text: &str) -> Option<&str> {
     let (_, after_scheme) = text.split_once("://")?;
-    let (user_info, _) = after_scheme.split('/').next()?.rsplit_once('@')?;
+    // A pasted password may contain a slash, so the search does not end at the first one.
+    let (user_info, _) = after_scheme.rsplit_once('@')?;
     Some(user_info.split_once(':').map_or(user_info, |(_, password)| password))
 }
 
@@ -246,6 +256,7 @@ mod tests {
             ("{ pid_file: '${canary' }", "invalid reference"),
             ("{ jetstream: { encryption_key: canary } }", "holds a secret"),
             ("{ leafnodes: { remotes: [{ url: 'nats://me:canary@hub' }] } }", "holds a secret"),
+            ("{ leafnodes: { remotes: [{ url: 'nats://me:a/canary@hub' }] } }", "holds a secret"),
             ("{ leafnodes: { remotes: [{ Seed: canary }] } }", "holds a secret"),
         ] {
             let problem = format!("{:?}", parse(section).unwrap_err());

@@ -31,7 +31,9 @@ const PROXY_PORT: u16 = 3128;
 const PROMPT: &str =
     "{{.message.text}}\n{\"platform\": \"telegram\", \"chat_id\": \"{{.message.chat.id}}\"}\n";
 const REPLY_SCRIPT: &str =
-    "function process(input)\n  return json.decode(input.response:match(\"{.*}\"))\nend\n";
+    "function process(input)
+  return input.response and json.decode(input.response:match(\"{.*}\")) or input
+end\n";
 
 /// What runs the application.
 #[derive(Clone, Copy)]

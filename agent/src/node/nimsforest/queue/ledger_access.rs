@@ -1,12 +1,14 @@
 //! The queue's calls that read and change the ledger, and that follow its way into its stream.
 
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use jiff::Timestamp;
+use tokio::time::timeout;
+
 use super::{EventQueueHandle, QueueState};
 use crate::node::nimsforest::event_life::EventLife;
 use crate::node::nimsforest::ledger::{EventId, EventLedger};
-use axum::http::StatusCode;
-use jiff::Timestamp;
-use std::time::Duration;
-use tokio::time::timeout;
 
 /// Maximum wait for the ledger to be stored. Nothing may depend on its stream.
 pub(super) const LEDGER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,15 +1,17 @@
 //! Turns the state of the queue into its part of the health report, and into warnings.
 
-use super::{EventQueueHandle, QueueContents};
-use crate::node::nimsforest::ledger::EventLedger;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::health::{NimsforestEventsReport, NimsforestExitReport};
 use forest_core::nats::subjects::subject_covers;
 use forest_core::streams::{format_count, format_name_list};
 use jiff::{SignedDuration, Timestamp};
-use std::collections::BTreeMap;
-use std::time::Duration;
+
+use super::{EventQueueHandle, QueueContents};
+use crate::node::nimsforest::ledger::EventLedger;
 
 /// Time for which an exit is reported. It outlasts the five minutes for which notifications are held back during a change.
 const EXIT_TTL: SignedDuration = SignedDuration::from_mins(10);

@@ -1,10 +1,12 @@
 //! The queue's calls that hold events back for a stop, and that judge the open ones after an exit.
 
+use std::time::Duration;
+
+use forest_core::health::{NimsforestExitReport, NimsforestFailure, ParkCause};
+use tokio::time::{Instant, timeout_at};
+
 use super::{EventQueueHandle, OpenBatch, QueueState};
 use crate::node::nimsforest::event_life::EventObservation;
-use forest_core::health::{NimsforestExitReport, NimsforestFailure, ParkCause};
-use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
 
 /// Maximum time for which a planned stop waits for NimsForest's work. With the supervisor's grace period, it stays below
 /// `TimeoutStopSec` of the agent's unit.

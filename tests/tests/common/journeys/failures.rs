@@ -141,7 +141,8 @@ impl FragileShop {
             .unwrap();
     }
 
-    /// Waits until each of `chats` has a reply, and returns the chat of each reply in their order.
+    /// Waits until each of `chats` has a reply, and returns the chat of each reply in their order. Copies of a nim
+    /// keep no order between chats, so their replies are sorted.
     fn wait_for_replies(&self, forest: &JourneyForest, chats: &Range<u64>) -> Vec<u64> {
         let logs: Vec<_> =
             forest.nodes().iter().map(|node| forest.data_dir(node).join("fake-nimsforest.jsonl")).collect();
@@ -153,6 +154,9 @@ impl FragileShop {
                 None => logs.iter().flat_map(|log| NimsforestEventLog::read(log).replied_chats()).collect(),
             };
             replies.retain(|chat| chats.contains(chat));
+            if forest.nim_copies > 1 {
+                replies.sort_unstable();
+            }
             replies
         };
         wait_for_value("each chat has a reply", read_replies, |all| {

@@ -134,7 +134,7 @@ fn remedy_for_too_many_keys_leads_to_a_plan(machines: &SimulatedSshMachines) {
     let mut others = "Host m1\n".to_owned();
     for number in 0..7 {
         let path = machines.path(&format!(".ssh/other-{number}"));
-        generate_key(&path);
+        let _ = generate_key(&path);
         writeln!(others, "  IdentityFile {}", path.display()).unwrap();
     }
     machines.prepend_ssh_config(&others);

@@ -27,6 +27,7 @@ from publisher import Client, create_stream
 AXE = Path(".tools/pictures/axe_playwright_python/axe.min.js").read_text()
 # Viewports, as width and height in CSS pixels.
 DESKTOP = (1200, 760)
+TABLET = (1024, 760)
 PHONE = (390, 840)
 # axe-core is slow on a busy machine.
 BROWSER_TIMEOUT_S = 180
@@ -151,10 +152,10 @@ def start_applications(ip):
 
 
 def inspect(browser, state):
-    """Returns the faults of the current page on a light desktop and on a dark phone, with one node expanded."""
+    """Returns the faults of the current page on a light desktop, a light tablet and a dark phone, with one node expanded."""
     failures = []
     browser.script("document.querySelector('.node:last-child').open = true")
-    for size, scheme in [(DESKTOP, "light"), (PHONE, "dark")]:
+    for size, scheme in [(DESKTOP, "light"), (TABLET, "light"), (PHONE, "dark")]:
         browser.emulate(size, scheme)
         faults = browser.accessibility_violations()
         faults += [f"cut off: {element}" for element in browser.script(FIND_CUT_OFF_ELEMENTS)]

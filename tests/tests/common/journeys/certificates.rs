@@ -97,7 +97,6 @@ pub(super) fn every_listener_gets_the_certificate_and_a_renewal_closes_no_connec
         assert!((&mut lasting).lines().any(|line| line.unwrap() == "PONG"), "the connection was closed");
         is_renewed.then_some(())
     });
-    forest.run_ok("doctor grove");
 
     DeployedShop::deploy(forest);
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::Args;
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::wait::Poller;
-use forest_core::diagnosis::{Diagnosis, ForestState, NodeObservation};
+use forest_core::diagnosis::{Diagnosis, ForestState, NodeObservation, Problem};
 use forest_core::health::{ApplicationSummary, InformationalHealthNotice, NimsforestRole};
 use forest_core::spec::ForestSpec;
 use jiff::Timestamp;
@@ -180,6 +180,11 @@ impl StatusView<'_> {
         notes
             .extend(crashes.filter_map(|probe| format_recent_crash(probe, name)).chain(collect_notes(state)));
         let mut remaining = diagnosis.clone();
+        // One faulty script can cause several exits, which `doctor` lists.
+        let is_exit = |notice: &Problem| notice.has_reason(Reason::NimsforestExited);
+        let last_exit =
+            remaining.notices.iter().filter(|notice| is_exit(notice)).map(|notice| notice.since).max();
+        remaining.notices.retain(|notice| !is_exit(notice) || Some(notice.since) == last_exit);
         remaining
             .notices
             .retain(|notice| last_failure.is_none_or(|failure| failure.message != notice.message));

@@ -119,8 +119,9 @@ pub(crate) async fn open_forest(
 
     let error = CliError::not_found(Reason::ForestUnknown, name, &known_names);
     let advice = if cx.lock.command() == "teardown" {
-        "if an earlier teardown has left the data on your own machines, delete it on each with \
-         `sudo rm -r /var/lib/nimsforest /var/lib/forest-agent`, and its `data_dir` if it had one"
+        // The name may just be mistyped, so the command must spare a machine that still runs a node.
+        "if an earlier teardown has left the data on your own machines, delete it and any `data_dir` on each, as with \
+         `sudo test ! -e /etc/morpheus/agent.yaml && sudo rm -r /var/lib/nimsforest/jetstream /var/lib/forest-agent`"
     } else {
         "if another device has planted it, copy ~/.config/morpheus/config.yaml from there; for a forest on your own \
          machines, also pass its spec file in place of the name once"

@@ -539,7 +539,7 @@ reasons_with_those_of_commands! {
     NimsforestUntestedVersion = "nimsforest_untested_version",
         "test restarts and failover with this version before you rely on them, or install another release \
          with `morpheus upgrade FOREST --engine-binary FILE`";
-    /// NimsForest has no API key for an AI service, and falls back to simple rules.
+    /// NimsForest has no API key for an AI service, so its nims fall back to simple rules.
     NimsforestNoKey = "nimsforest_no_key",
         "set ANTHROPIC_API_KEY or OPENAI_API_KEY (in engine.env_file, or with `morpheus env FOREST \
          ANTHROPIC_API_KEY`), then run `morpheus node restart FOREST` (on a single node, `sudo forest-agent restart`)";

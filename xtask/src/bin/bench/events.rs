@@ -30,8 +30,7 @@ const COPIES: usize = 8;
 const PROXY_PORT: u16 = 3128;
 const PROMPT: &str =
     "{{.message.text}}\n{\"platform\": \"telegram\", \"chat_id\": \"{{.message.chat.id}}\"}\n";
-const REPLY_SCRIPT: &str =
-    "function process(input)
+const REPLY_SCRIPT: &str = "function process(input)
   return input.response and json.decode(input.response:match(\"{.*}\")) or input
 end\n";
 

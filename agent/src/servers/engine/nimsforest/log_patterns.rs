@@ -12,6 +12,8 @@ use crate::servers::log_line::has_message;
 
 /// Prefix with which NimsForest marks non-fatal errors.
 const WARNING_PREFIX: &str = "⚠\u{fe0f}";
+/// Prefix of the line that counts the components of forest.yaml.
+const COMPONENTS_PREFIX: &str = "[Forest] Started with ";
 /// Part of the first line that NimsForest logs.
 pub const START_PATTERN: &str = "Starting NimsForest";
 /// Part of the line with which NimsForest ends its start.
@@ -81,7 +83,8 @@ pub fn quote_message(line: &RetainedLogLine) -> String {
 /// Classifies a log line of any child process by how long it stays relevant.
 pub fn classify_line(line: &str) -> ChildLogLineRetentionClass {
     let message = message_of(line);
-    let prefixes = [WARNING_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX];
+    let prefixes =
+        [WARNING_PREFIX, API_ERROR_PREFIX, WEBHOOK_ADDRESS_PREFIX, WEBHOOK_ERROR_PREFIX, COMPONENTS_PREFIX];
     if let Some(problem) = EVENT_PROBLEMS.iter().find(|problem| (problem.matches)(message)) {
         ChildLogLineRetentionClass::Recurring(problem.summary)
     } else if message.starts_with(SKIPPED_COMPONENT_PREFIX) {
@@ -186,7 +189,14 @@ const EVENT_PROBLEMS: [LoggedProblem; 2] = [
 
 /// Returns the problems in `lines`, the most severe first. The lines must all precede the one that reports NimsForest as operational.
 pub fn find_startup_faults(lines: &[RetainedLogLine]) -> Vec<Fault> {
-    find_problems(&STARTUP_PROBLEMS, lines)
+    let mut faults = find_problems(&STARTUP_PROBLEMS, lines);
+
+    // Only the nims of forest.yaml use the key.
+    let counts = lines.iter().find_map(|line| message_of(&line.raw).strip_prefix(COMPONENTS_PREFIX));
+    if counts.is_some_and(|counts| counts.contains(" 0 nims ")) {
+        faults.retain(|fault| fault.reason != Reason::NimsforestNoKey);
+    }
+    faults
 }
 
 /// Returns the advisory warnings of a running NimsForest, given the log lines retained from its run.
@@ -222,6 +232,15 @@ mod tests {
         for problem in EVENT_PROBLEMS {
             assert!(problem.reason.is_advisory(), "{}", problem.reason);
         }
+    }
+
+    #[test]
+    fn key_is_missed_only_by_nims() {
+        let counts = |nims| {
+            format!("[Forest] Started with 1 sources, 1 trees, 0 treehouses, {nims} nims and 0 songbirds")
+        };
+        assert_eq!(warning_in(&[MISSING_KEY_LINE, &counts(0)]), None);
+        assert!(warning_in(&[MISSING_KEY_LINE, &counts(10)]).is_some());
     }
 
     #[test]

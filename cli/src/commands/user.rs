@@ -388,7 +388,7 @@ fn render_details(details: &UserDetails<'_>) -> Text {
         lines.push(Text::field("only via", protocols.join(", ")));
     }
     lines.push(Text::field("access", permissions::summary(spec)));
-    if spec.is_limited() {
+    if !spec.may_use_default_inbox() {
         lines.push(Text::field("inbox", format!("{inbox_prefix} (set this as the client's inbox prefix)")));
     }
 

@@ -11,6 +11,7 @@ use forest_core::spec::{
     AccountSpec, CONSUMER_FIELDS, DeclaredStream, FieldValues, ForestSpec, format_value,
 };
 use forest_core::streams::declared::DeclarationRefusal;
+use jiff::SignedDuration;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 
@@ -61,7 +62,10 @@ pub(crate) fn foresee_refusals(spec: &ForestSpec) -> Vec<DeclarationRefusal> {
         let limits = spec.account(stream.account).map(AccountSpec::api_limits).unwrap_or_default();
         refuse(stream.key(), check_stream(stream, &config).or_else(|| check_room(spec, &config, &limits)));
         for (name, consumer) in &stream.spec.consumers {
-            refuse(stream.consumer_key(name), check_consumer(consumer, stream, &config, &limits));
+            refuse(
+                stream.consumer_key(name),
+                check_consumer(consumer, stream, &config, [&limits, server_limits(spec)]),
+            );
         }
         if config["retention"] == json!(RetentionPolicy::WorkQueue)
             && let Some((name, other)) = find_competing_workers(stream)
@@ -148,6 +152,11 @@ fn check_stream(stream: DeclaredStream<'_>, config: &Value) -> Option<(&'static 
     ])
 }
 
+/// Returns `server.jetstream.limits`, or null.
+fn server_limits(spec: &ForestSpec) -> &Value {
+    spec.server.0.get("jetstream").map_or(&Value::Null, |jetstream| &jetstream["limits"])
+}
+
 /// Checks a stream against the nodes, and against the `limits` of its account.
 fn check_room(spec: &ForestSpec, config: &Value, limits: &Value) -> Option<(&'static str, String)> {
     let (store_limit, stream_limit) = match StorageType::deserialize(&config["storage"]) {
@@ -169,7 +178,15 @@ fn check_room(spec: &ForestSpec, config: &Value, limits: &Value) -> Option<(&'st
             || server_tags.iter().any(|own| *own == tag || own.contains("${"))
     });
 
+    let max_window = server_limits(spec)["duplicate_window"].as_str().and_then(|text| text.parse().ok());
+    let window = config["duplicate_window"].as_i64().map(SignedDuration::from_nanos);
+
     first_broken(&[
+        (
+            max_window.is_some() && window > max_window,
+            "duplicate_window",
+            "exceeds that of `server.jetstream.limits`",
+        ),
         (
             limits["max_bytes_required"] == true && bytes.is_null(),
             "max_bytes",
@@ -185,7 +202,7 @@ fn check_consumer(
     values: &FieldValues,
     stream: DeclaredStream<'_>,
     stream_config: &Value,
-    limits: &Value,
+    limits: [&Value; 2],
 ) -> Option<(&'static str, String)> {
     let sets = |field: &str| values.get(field).is_some();
     if let Some((field, other)) =
@@ -205,8 +222,9 @@ fn check_consumer(
     let is_work_queue = stream_config["retention"] == json!(RetentionPolicy::WorkQueue);
     let policy = &config["deliver_policy"];
     let delays = config["backoff"].as_array().map_or(0, Vec::len);
-    let exceeds_pending = [limits, &stream_config["consumer_limits"]]
-        .iter()
+    let exceeds_pending = limits
+        .into_iter()
+        .chain([&stream_config["consumer_limits"]])
         .any(|limits| exceeds(&config["max_ack_pending"], &limits["max_ack_pending"]));
 
     first_broken(&[
@@ -272,6 +290,16 @@ mod tests {
 
     fn refused_paths(keys: &str) -> Vec<String> {
         foresee_refusals(&spec(keys)).iter().map(DeclarationRefusal::path).collect()
+    }
+
+    #[test]
+    fn stream_and_consumer_must_fit_the_limits_of_the_server() {
+        let keys = "server: { jetstream: { limits: { max_ack_pending: 10, duplicate_window: 10s } } }
+streams: { A: { duplicate_window: 1m, consumers: { c: { max_ack_pending: 11 } } }, B: { duplicate_window: 10s } }";
+        assert_eq!(
+            refused_paths(keys),
+            ["streams.A.duplicate_window", "streams.A.consumers.c.max_ack_pending"]
+        );
     }
 
     #[test]

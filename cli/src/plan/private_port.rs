@@ -53,9 +53,7 @@ impl Planner<'_> {
                 self.warn(format!(
                     "{access}, and without a login acts as {name}, with {rights} in the account {account}"
                 ));
-                if user.is_limited()
-                    && !user.subscribe.allow.iter().any(|it| subject_covers(it, DEFAULT_INBOXES))
-                {
+                if !user.may_use_default_inbox() {
                     self.note(format!(
                         "unless those clients set an inbox prefix, their requests time out; to let them read the \
                          account's replies, add \"{DEFAULT_INBOXES}\" to the `subscribe` of {name}"

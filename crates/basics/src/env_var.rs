@@ -62,6 +62,8 @@ impl<'a> EnvFileLine<'a> {
         }
 
         let has_comment = written.split(char::is_whitespace).skip(1).any(|word| word.starts_with('#'));
+        let is_assignment = |word: &str| word.split_once('=').is_some_and(|(name, _)| is_valid_name(name));
+        let has_assignment = written.split(char::is_whitespace).skip(1).any(is_assignment);
         match self.quoted() {
             Some((quote, inner)) if inner.contains(quote) => {
                 Some("has its own kind of quote inside the quotes")
@@ -69,6 +71,7 @@ impl<'a> EnvFileLine<'a> {
             Some(('"', inner)) => find_expansion(inner),
             Some(_) => None,
             None if has_comment => Some("is followed by a comment, which some programs drop and others keep"),
+            None if has_assignment => Some("is followed by what a shell would take for another variable"),
             None if written.starts_with(QUOTES) => {
                 Some("starts with a quote, but its line does not end with one")
             }

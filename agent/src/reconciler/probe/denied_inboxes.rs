@@ -20,6 +20,7 @@ struct Refusal {
     cid: u64,
     /// The time until which the user is reported even if the connection is closed.
     reported_until: Instant,
+    has_default_prefix: bool,
 }
 
 #[derive(Debug, Default)]
@@ -56,9 +57,22 @@ impl DeniedInboxTracker {
                 && has_wrong_prefix(user, denial)
             {
                 let refusals = self.refusals.entry(user.name.to_string()).or_default();
-                refusals.push_back(Refusal { cid: denial.cid, reported_until });
+                refusals.push_back(Refusal {
+                    cid: denial.cid,
+                    reported_until,
+                    has_default_prefix: denial.prefix == "_INBOX",
+                });
                 if refusals.len() > MAX_REFUSALS_PER_USER {
                     refusals.pop_front();
+                }
+            }
+        }
+
+        // Once the user has the permission, only a connection that is still open lacks its inbox.
+        for (name, refusals) in &mut self.refusals {
+            if document.clients().user(name).is_some_and(|user| user.spec.may_use_default_inbox()) {
+                for refusal in refusals.iter_mut().filter(|refusal| refusal.has_default_prefix) {
+                    refusal.reported_until = now;
                 }
             }
         }
@@ -70,7 +84,7 @@ impl DeniedInboxTracker {
         F: Future<Output = bool>,
     {
         for refusals in self.refusals.values_mut() {
-            while let Some(&Refusal { cid, reported_until }) = refusals.front()
+            while let Some(&Refusal { cid, reported_until, .. }) = refusals.front()
                 && now >= reported_until
                 && is_closed(cid).await
             {

@@ -29,13 +29,18 @@ pub fn read_variables(
 
     if let Some(path) = file {
         let text = read_private_file(path)?;
-        let line_error = |(line, cause)| CliError::usage(format!("{}: line {line}: {cause}", path.display()));
+        let line_error = |(line, cause)| {
+            let next =
+                "write each variable on one line; export one that has several lines, and pass `--env NAME`";
+            CliError::usage(format!("{}: line {line}: {cause}", path.display())).with_next(next)
+        };
         for line in env_var::parse_env_file(text.expose()).map_err(line_error)? {
             if let Some(ambiguity) = line.ambiguity() {
                 let EnvFileLine { number, name, .. } = line;
                 let message = format!("{}: line {number}: the value of {name} {ambiguity}", path.display());
                 let next = format!(
-                    "write {name}='VALUE' with exactly the value in single quotes, and any comment on its own line"
+                    "write {name}='VALUE' with exactly the value in single quotes, and anything else on its own line; if \
+                     the value contains a single quote, export it instead, and pass `--env {name}`"
                 );
                 return Err(CliError::usage(message).with_next(next));
             }
@@ -156,6 +161,8 @@ mod tests {
             "\"`cat s3cret.txt`\"",
             "$2b$04$s3cret",
             "~/s3cret",
+            "s3cret B=2",
+            "s3cret; B=2",
             "\"s3cret\\n\"",
             "s3cret \\",
         ] {

@@ -62,6 +62,12 @@ impl FromStr for NatsSubject {
             return Err(InvalidUserField("a subject can have at most 256 bytes"));
         }
 
+        if text.contains("{{") && text.contains(' ') {
+            return Err(InvalidUserField(
+                "a subject must be written out, because nothing fills in a template here",
+            ));
+        }
+
         let tokens: Vec<_> = text.split('.').collect();
         let is_token =
             |token: &str| !token.is_empty() && token.chars().all(|c| !c.is_whitespace() && !c.is_control());

@@ -67,6 +67,13 @@ impl ForestSpec {
                 }
             }
         }
+
+        for (source, destination) in
+            self.server.0.get("mappings").and_then(Value::as_object).into_iter().flatten()
+        {
+            mistakes.check_spelling("server.mappings", source);
+            mistakes.check_destination("server.mappings", Some(destination));
+        }
         mistakes.0
     }
 }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::server::{check_secret_reference, secret_name};
 use super::{BucketName, is_default};
 use crate::nats::names::{InboxPrefix, NatsSubject, PublicNkey};
+use crate::nats::subjects::subject_covers;
 use crate::spec::InvalidSpecValue;
 
 pub use permissions::{BucketAccess, ConsumerGrant, SubjectPermissions, SubjectRules, SubscriptionSubject};
@@ -129,6 +130,13 @@ impl UserSpec {
     pub fn may_do_nothing(&self) -> bool {
         let Self { password, keys, protocols, .. } = self.clone();
         *self == Self { password, keys, protocols, ..Self::default() }
+    }
+
+    /// Returns whether the user's clients get replies without setting an inbox prefix.
+    #[must_use]
+    pub fn may_use_default_inbox(&self) -> bool {
+        let covers_inboxes = |subject: &String| subject_covers(subject, "_INBOX.>");
+        !self.is_limited() || self.subscribe.allow.iter().any(covers_inboxes)
     }
 
     /// Returns whether the user has a grant that stands for further subjects, such as `consume`.

@@ -63,6 +63,7 @@ pub fn describe_rejection<'a>(
         let option = config.lines().nth(line_number.checked_sub(1)?)?.split('"').nth(1)?;
         // The server reports a value of the wrong type as a failed Go type assertion.
         let cause = cause.replace("interface conversion: interface {} is", "the value's type is");
+        let cause = cause.replace("should be converted to a duration", "needs a unit, as in 5s");
         Some(format!("{option}: {cause}"))
     };
     let errors = mask_secrets(errors, secrets);

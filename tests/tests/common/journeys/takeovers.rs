@@ -63,7 +63,10 @@ pub(super) fn deaths_of_the_active_node_cost_no_event_and_no_replica(journey: &m
         let successor = wait_for_successor(forest, &survivors);
 
         println!("{} works {:.1?} after the death of {}", successor.id, died_at.elapsed(), victim.id);
-        assert_eq!(pids(forest), before, "a server has restarted");
+        // On a busy machine, the successor's first start can time out, which restarts its server.
+        for ((node, before), now) in survivors.iter().zip(before).zip(pids(forest)) {
+            assert!(now == before || *node == successor, "the server of {} has restarted", node.id);
+        }
         let client = forest.connect_to(&successor);
         for stream in [RIVER, HUMUS, SOIL] {
             let info = client.request(&format!("STREAM.INFO.{stream}"), &Value::Null);

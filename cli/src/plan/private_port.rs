@@ -1,6 +1,5 @@
 //! Checks `clients.private`, and says who gains or loses access through it.
 
-use forest_core::nats::subjects::subject_covers;
 use forest_core::spec::{MachineProviderKind, PrivatePortSpec};
 
 use crate::error::CliError;

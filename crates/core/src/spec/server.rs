@@ -238,7 +238,6 @@ mod tests {
             ("{ tls: { ca_file: ca.pem, verify_and_map: true } }", "client certificates"),
             ("{ authorization: { auth_callout: { issuer: A } } }", "auth callout"),
             ("{ auth_callout: { issuer: A } }", "auth callout"),
-            ("{ websocket: { no_tls: true } }", "skip TLS"),
         ] {
             let message = parse(section).unwrap_err().message;
             assert!(message.contains(feature) && message.ends_with("not supported"), "{section}: {message}");

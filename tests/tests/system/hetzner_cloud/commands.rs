@@ -89,7 +89,7 @@ fn cloud_dry_run_shows_servers_prices_and_cloud_init_data_and_creates_nothing() 
     assert_eq!(json["new_servers"]["count"], 3);
     assert_eq!(json["new_servers"]["each"]["monthly"]["net"], "3.4900");
 
-    let verbose = dry_run(&["-v"]);
+    let verbose = dry_run(&["-vv"]);
     for request in ["/server_types: 200 in ", "/morpheus/: 404 in "] {
         assert!(verbose.stderr.contains(request), "the log lacks {request}: {}", verbose.stderr);
     }

@@ -1,7 +1,7 @@
 //! Finds out whether nats-server works with the operator's options, before any real server gets them.
 //!
 //! `nats-server -t` only parses them, so the server is also started, and stopped once it is ready. The options may come
-//! from a spec that nobody has confirmed. For that start they lose every path and address, so the server writes only to a
+//! from an unconfirmed spec. For that start they lose every path and address, so the server writes only to a
 //! scratch directory, and connects only to a port that is held here.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};

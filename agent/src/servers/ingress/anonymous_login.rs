@@ -1,7 +1,7 @@
 //! The login that the private port gives to a client without one.
 //!
 //! It is derived from the node's key, so only this agent has it, and it works only on this node's ingress server. The
-//! server's public listeners therefore admit nobody without a login.
+//! server's public listeners therefore admit no client without a login.
 
 use forest_basics::secret::Secret;
 use forest_core::keys::NodeKey;

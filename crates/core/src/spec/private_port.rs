@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn public_network_in_a_stored_spec_admits_nobody() {
+    fn public_network_in_a_stored_spec_admits_no_client() {
         let stored = PrivatePortSpec { from: vec!["0.0.0.0/0".to_owned()], port: None, no_auth_user: None };
         assert!(!stored.admits("10.0.0.1".parse().unwrap()));
     }
@@ -133,7 +133,7 @@ mod tests {
             ("from: ['::ffff:10.0.0.0/104']", "is not a private network"),
             ("from: []", "is empty"),
             ("no_auth_user: app", "missing"),
-            ("from: [10.0.0.0/8], no_auth_user: nobody", "nobody is not among the users"),
+            ("from: [10.0.0.0/8], no_auth_user: absent", "absent is not among the users"),
             ("from: [10.0.0.0/8], no_auth_user: monitor", "is a system user"),
             ("from: [10.0.0.0/8], no_auth_user: sensor", "lacks `nats`"),
             ("from: [10.0.0.0/8], port: 4222", "already uses port 4222"),

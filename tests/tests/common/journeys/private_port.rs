@@ -18,8 +18,8 @@ const PORT: u16 = 4225;
 /// The hosts with the lower half of the private addresses are admitted. The operator's is one of them.
 const ADMITTED_NETWORK: &str = "10.9.0.0/25";
 /// A machine that no node has, and its address in the other half.
-const STRANGER_HOST: usize = 9;
-const STRANGER_ADDRESS: &str = "10.9.0.200";
+const UNLISTED_HOST: usize = 9;
+const UNLISTED_ADDRESS: &str = "10.9.0.200";
 const LANGUAGES: [&str; 3] = ["python", "javascript", "go"];
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -132,7 +132,7 @@ pub(super) fn client_without_a_login_is_refused_everywhere_else(journey: &mut Jo
         network.run(host, &Vec::from_iter(["ip"].into_iter().chain(line.split(' ')))).unwrap();
     }
     open_port(forest, &["legacy"]);
-    network.add_private_ipv4_interface(STRANGER_HOST, STRANGER_ADDRESS).unwrap();
+    network.add_private_ipv4_interface(UNLISTED_HOST, UNLISTED_ADDRESS).unwrap();
     let private = private_address(forest, &nodes[0]);
     let is_admitted =
         |from, to: SocketAddr| network.in_namespace(from, || PlainClient::anonymous(to)).is_some();
@@ -145,7 +145,7 @@ pub(super) fn client_without_a_login_is_refused_everywhere_else(journey: &mut Jo
     assert!(!is_admitted(forest.machine_of(&nodes[1]) + 1, (nodes[0].ip, PORT).into()));
     for is_flushed in [false, true] {
         for (from, to) in [
-            (STRANGER_HOST, SocketAddr::from((private, PORT))),
+            (UNLISTED_HOST, SocketAddr::from((private, PORT))),
             (OPERATOR_HOST, (public_address(host), PORT).into()),
             (OPERATOR_HOST, (private, 4224).into()),
         ] {

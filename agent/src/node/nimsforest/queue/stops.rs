@@ -88,7 +88,7 @@ impl EventQueueHandle {
         count
     }
 
-    /// Reports an exit that nobody has asked for.
+    /// Reports an unplanned exit.
     pub fn record_exit(&self, exit: NimsforestExitReport) {
         tracing::warn!("{}", exit.describe());
         self.0.send_modify(|state| {

@@ -28,6 +28,7 @@ mod logging;
 mod membership;
 mod nimsforest;
 mod node;
+mod placement;
 mod poll_schedule;
 mod private_port;
 mod reconciler;

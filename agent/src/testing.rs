@@ -26,11 +26,11 @@ pub mod nimsforest {
         LeaderLease, LeaderLeaseState, LeaderLeaseTracker, LeaseWrite,
     };
     pub use crate::nimsforest::queue::upkeep::expire_at;
-    pub use crate::nimsforest::streams::stream_status::StreamStatus;
     pub use crate::nimsforest::streams::{
         HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, RIVER, SOIL, create_streams,
         fetch_state, fetch_stream,
     };
+    pub use crate::placement::stream_status::StreamStatus;
     pub use crate::servers::engine::nimsforest::stream_names::WEBHOOK_STREAM;
     pub use crate::servers::engine::nimsforest::{
         NimsforestEngine, NimsforestPaths, command, own_ipv6, render_registry_view,

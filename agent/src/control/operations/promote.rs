@@ -19,7 +19,7 @@ use crate::config::AgentSettings;
 use crate::nimsforest::failover::lease::stream::{LeaderLeaseStreamClient, NimsforestSwitchoverRequest};
 use crate::nimsforest::failover::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::streams;
-use crate::nimsforest::streams::stream_status::StreamStatus;
+use crate::placement::stream_status::StreamStatus;
 use crate::servers::engine::EngineProperties;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -131,7 +131,7 @@ fn select_successor(stream_state: &NimsforestStreamAndConsumerState, local_node:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nimsforest::streams::stream_status::StreamStatus;
+    use crate::placement::stream_status::StreamStatus;
     use crate::servers::engine::nimsforest::stream_names::HELD;
 
     #[test]

@@ -24,8 +24,8 @@ use forest_jetstream::system::MetaGroup;
 
 use super::lease::stream::LEASE_STREAM;
 use super::lease::{LEASE_TTL, LeaderLease, LeaderLeaseState};
-use crate::nimsforest::streams::stream_status::StreamStatus;
 use crate::nimsforest::streams::{HUMUS, NIMSFOREST_STREAMS, NimsforestStreamAndConsumerState, SOIL};
+use crate::placement::stream_status::StreamStatus;
 
 /// Number of failed starts of NimsForest after which another node takes over.
 pub const MAX_FAILED_STARTS: u32 = 6;

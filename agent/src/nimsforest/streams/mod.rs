@@ -8,7 +8,6 @@
 
 pub(super) mod leader_evacuation;
 pub(crate) mod output_leaders;
-pub(crate) mod stream_status;
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use self::stream_status::StreamStatus;
+use crate::placement::stream_status::StreamStatus;
 
 pub use forest_core::streams::NIMSFOREST_STREAMS;
 

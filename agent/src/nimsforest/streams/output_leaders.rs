@@ -30,13 +30,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
 use super::leader_evacuation::{ServerStop, evacuate_leaders, leads_input};
-use super::stream_status::StreamStatus;
 use super::{HUMUS, SOIL, fetch_stream};
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
 use crate::nimsforest::internals;
 use crate::node::ObservedNodeState;
+use crate::placement::stream_status::StreamStatus;
 
 /// The subject on which a standby node announces its stop. The payload is its name. A notice gets no reply, and is a
 /// request only so that the server reports when NimsForest does not run.

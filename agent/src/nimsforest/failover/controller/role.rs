@@ -10,9 +10,9 @@ use crate::nimsforest::failover::plan::{
     MIN_NODES_FOR_FAILOVER, NimsforestFailoverAction, NimsforestStopReason, RunningEngineKind,
 };
 use crate::nimsforest::streams::NimsforestStreamAndConsumerState;
-use crate::nimsforest::streams::stream_status::StreamStatus;
 use crate::node::ObservedNodeState;
 use crate::node::nimsforest::role::{DesiredNimsforestRole, NimsforestFailoverStatus};
+use crate::placement::stream_status::StreamStatus;
 
 /// Returns the role that this node should have during `action`. `pid` is that of the running `process`.
 pub(super) fn role_for_action(

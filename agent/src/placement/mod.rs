@@ -1,0 +1,3 @@
+//! Decides where the leaders and the replicas of streams belong.
+
+pub mod stream_status;

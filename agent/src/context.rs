@@ -1,4 +1,5 @@
-//! The common inputs of the daemon's tasks: the settings, the node's current state, and a connection to its server.
+//! The common inputs of the daemon's tasks: the settings, the node's current state, the placement planner, and a connection
+//! to its server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use tokio::sync::watch;
 
 use crate::config::AgentSettings;
 use crate::node::{NodeStatus, ObservedNodeState, SystemAccountEndpoint};
+use crate::placement::planner::PlacementPlanner;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -19,6 +21,7 @@ pub struct NodeContext {
     pub settings: Arc<AgentSettings>,
     pub observed: watch::Receiver<ObservedNodeState>,
     pub status_updates: watch::Receiver<Arc<NodeStatus>>,
+    pub placement: PlacementPlanner,
 }
 
 impl NodeContext {

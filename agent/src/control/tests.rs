@@ -34,6 +34,7 @@ use crate::membership::leave::request::{LeaveRequestFile, NodeLeaveRequest, Node
 use crate::membership::planned_restart::PlannedRestartCoordinator;
 use crate::membership::removal_marker::RemovalMarker;
 use crate::node::{NodeStatus, ObservedNodeState};
+use crate::placement::planner::PlacementPlanner;
 use crate::share::ShareClient;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,6 +67,7 @@ impl TestDaemon {
             settings: Arc::clone(settings),
             observed: observed.clone(),
             status_updates: status_rx.clone(),
+            placement: PlacementPlanner::new(mpsc::unbounded_channel().0).0,
         };
         let streams = StreamInventoryGatherer::new(context.clone());
         let gate =

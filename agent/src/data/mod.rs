@@ -7,11 +7,11 @@
 //! ```
 //!
 //! - [`stream_inventory`] gathers the model of all streams, and records what it could not read.
-//! - [`replica_restore`] and [`witness_replicas`] correct the count and the placement of replicas.
+//! - [`replica_restore`] watches the replica counts, and [`wish_executor`] makes the changes that [`crate::placement`] plans.
 //! - [`backup`] writes and reads backups, and [`schedule`] starts backups and verifications on one node at a time.
 
 pub mod backup;
 pub mod replica_restore;
 pub mod schedule;
 pub mod stream_inventory;
-pub mod witness_replicas;
+pub mod wish_executor;

@@ -8,16 +8,17 @@ use forest_core::health::HealthCheckName;
 use forest_core::nats::monitor::Jsz;
 use forest_core::registry::RegisteredNode;
 use forest_core::signed_document::ForestDocument;
-use forest_jetstream::client::CachedNatsClient;
+use forest_jetstream::client::{CachedNatsClient, NatsClient};
+use forest_jetstream::error::NatsResult;
 use forest_jetstream::meta_leader::MetaLeaderClient;
 use forest_jetstream::monitor::MonitoringClient;
 use forest_jetstream::system::{self, MetaGroup};
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::agent_client::{AgentEndpoint, fetch_health};
-use crate::data::witness_replicas;
 use crate::node::{EngineProbeResult, PeerReportedLeader, ProbedClusterState, SystemAccountEndpoint};
 use crate::servers::engine::store::options::ReportedJetStreamStore;
 
@@ -180,11 +181,24 @@ async fn query_system_account(
 
     let on_witness = async {
         match &witness {
-            Some(name) => witness_replicas::list_replicas_on(&nats, name, request_timeout).await,
+            Some(name) => list_replicas_on(&nats, name, request_timeout).await,
             None => Ok(Vec::new()),
         }
     };
     let (group, witness_replicas) =
         futures::join!(system::fetch_meta_group_from(&nats, leader_id, request_timeout), on_witness);
     (group.map_err(log_failure).unwrap_or_default(), witness_replicas.map_err(log_failure).ok())
+}
+
+/// Lists the streams on the server `name` through the system account. One of another account is `ACCOUNT/STREAM`.
+async fn list_replicas_on(
+    nats: &NatsClient,
+    name: &str,
+    request_timeout: Duration,
+) -> NatsResult<Vec<String>> {
+    let options = json!({"server_name": name, "accounts": true, "streams": true});
+    let jsz: Jsz = nats.request_monitoring("$SYS.REQ.SERVER.PING.JSZ", &options, request_timeout).await?;
+    let mut streams: Vec<_> = jsz.into_streams().map(|stream| stream.name).collect();
+    streams.sort();
+    Ok(streams)
 }

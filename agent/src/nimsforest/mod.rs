@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | [`process`] | Observes the process on this node, and stops it without repeating work |
 //! | [`failover`] | Chooses the one node on which the application runs |
-//! | [`streams`] | Prepares NimsForest's streams, and places their leaders |
+//! | [`streams`] | Prepares NimsForest's streams, and watches their leaders |
 //! | [`queue`] | Keeps each event until NimsForest has finished it |
 //! | `internals` | Finds out from NimsForest's stacks and log how its work has ended |
 //! | [`webhooks`] | Accepts webhooks on every node, and stores them during a failover |

@@ -14,8 +14,7 @@
 //! | `forest_host::supervisor` | A crashed server must restart while a step is blocked. |
 //! | `membership::client_gate`, `membership::first_joins` | They must react as soon as a server is ready. |
 //! | `membership::planned_restart` | A command, a step and the failover controller all need it. |
-//! | `data::replica_restore`, `data::schedule` | They take long, which must not delay a step. |
-//! | `data::stream_inventory` | It moves leadership off a suspect replica before the server copies from it. |
+//! | `placement`, `data::schedule` | They take long, which must not delay a step. |
 //! | The loops in `nimsforest` | The lease and the store sync have deadlines, and the relay carries clients' messages. |
 //! | The server in `share::built_in` | Other nodes wait for it. |
 //! | `control` | It records an operator's request, and waits for the reconciler's result. |

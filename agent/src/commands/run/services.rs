@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use forest_basics::reason::Reason;
+use forest_jetstream::leadership::LeaderMover;
 use futures::FutureExt;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -17,6 +18,7 @@ use crate::context::NodeContext;
 use crate::data::replica_restore::ReplicaCountRestorer;
 use crate::data::schedule::Scheduler;
 use crate::data::stream_inventory::{StreamInventoryGatherer, run_stream_monitor};
+use crate::data::wish_executor::JetStreamWishExecutor;
 use crate::health;
 use crate::health::fanout::NatsHealthReportExchange;
 use crate::health::notifier::Notifier;
@@ -38,6 +40,7 @@ use crate::node::nimsforest::role::NimsforestFailoverStatus;
 use crate::node::{
     BackgroundStatus, BinaryDigests, DesiredRunSender, ObservedNodeState, PendingGate, ProberReport,
 };
+use crate::placement::planner::PlacementPlanner;
 use crate::reconciler::probe::binaries::publish_digests;
 use crate::reconciler::{ChildSupervisors, ReconcilerOutputs, event_log, probe};
 use crate::servers::engine::EngineProperties;
@@ -65,18 +68,20 @@ pub(super) struct Services {
 }
 
 impl Services {
-    /// Prepares services that read the reconciler's `outputs`. Also returns their messages for the event log.
+    /// Starts the placement planner, for services that read the reconciler's `outputs`. Also returns their messages for the event log.
     pub(super) fn new(
         settings: &Arc<AgentSettings>,
         outputs: &ReconcilerOutputs,
     ) -> (Self, mpsc::UnboundedReceiver<String>) {
+        let (events, event_rx) = mpsc::unbounded_channel();
+        let (placement, planner_loop) = PlacementPlanner::new(events.clone());
         let context = NodeContext {
             settings: Arc::clone(settings),
             observed: outputs.observed.subscribe(),
             status_updates: outputs.status_updates.subscribe(),
+            placement,
         };
-        let (events, event_rx) = mpsc::unbounded_channel();
-        let services = Self {
+        let mut services = Self {
             streams: StreamInventoryGatherer::new(context.clone()),
             context,
             events,
@@ -84,6 +89,14 @@ impl Services {
             graceful_tasks: JoinSet::new(),
             stop: CancellationToken::new(),
         };
+
+        let executor = JetStreamWishExecutor {
+            context: services.context.clone(),
+            gatherer: services.streams.clone(),
+            leaders: LeaderMover::default(),
+            events: services.events.clone(),
+        };
+        services.spawn("placement", planner_loop.run(executor));
         (services, event_rx)
     }
 
@@ -250,11 +263,7 @@ impl Services {
             fetch_documents_from_peers(self.context.clone(), Arc::clone(reconcile_requests)),
         );
 
-        let restorer = ReplicaCountRestorer {
-            context: self.context.clone(),
-            gatherer: self.streams.clone(),
-            events: self.events.clone(),
-        };
+        let restorer = ReplicaCountRestorer { context: self.context.clone(), gatherer: self.streams.clone() };
         self.spawn("replica-restore", restorer.run());
 
         let gate =

@@ -1,5 +1,5 @@
-//! Gathers the forest's stream inventory ([`forest_core::streams`]) and monitors it for problems. It changes only
-//! the leaders that may lack messages or have stopped reading their origins, and every request has a timeout.
+//! Gathers the forest's stream inventory ([`forest_core::streams`]) and monitors it for problems. The monitor
+//! also watches for leaders that may lack messages or have stopped reading their origins. Every request has a timeout.
 
 mod backlogs;
 mod backup_search;
@@ -13,8 +13,6 @@ mod reports;
 mod selections;
 mod sequence_comparison;
 mod server_reader;
-pub(crate) mod stalled_origins;
-mod suspect_leaders;
 mod timeouts;
 
 pub use gather::{LocalServerConnections, StreamInventoryGatherer};

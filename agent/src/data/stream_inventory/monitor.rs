@@ -17,7 +17,6 @@ use forest_core::streams::{
     StreamInventory, StreamProblem, StreamProblemTracker, StreamServerResponses,
 };
 use forest_jetstream::declared::find_drift;
-use forest_jetstream::leadership::LeaderMover;
 use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -25,10 +24,12 @@ use tokio::time::{sleep, timeout};
 use super::StreamInventoryGatherer;
 use super::backup_search::BackupSearch;
 use super::sequence_comparison::SequenceComparer;
-use super::stalled_origins::{find_stalled, restart_stalled};
-use super::suspect_leaders::SuspectLeaderGuard;
+use crate::context::NodeContext;
 use crate::host::state_file::{AgentStateFile, PersistedValue};
 use crate::node::NodeStatus;
+use crate::placement::rules::stalled_origins::{self, StalledStream, find_stalled};
+use crate::placement::rules::suspect_leaders::SuspectLeaders;
+use crate::placement::wish::Rule;
 
 /// Number of nodes of a forest that monitor its streams.
 const MONITORING_NODES: usize = 2;
@@ -226,8 +227,7 @@ pub async fn run_stream_monitor(
         mqtt_servers: BTreeMap::new(),
     };
     let mut status_updates = gatherer.context.status_updates.clone();
-    let mut suspects = SuspectLeaderGuard::default();
-    let stalled_leaders = LeaderMover::default();
+    let mut suspects = SuspectLeaders::default();
     let mut comparer = SequenceComparer::default();
     let mut requests = gatherer.health_requests.subscribe();
 
@@ -244,7 +244,7 @@ pub async fn run_stream_monitor(
                 _ => pause_after(started_at.elapsed()),
             };
 
-            suspects.observe(&inventory, indicators.is_command_running);
+            let suspect_wishes = suspects.wishes(&inventory, indicators.is_command_running);
             let is_comparing = if indicators.is_first_node && !indicators.is_command_running {
                 comparer.advance(&gatherer, &inventory, &responses)
             } else {
@@ -270,8 +270,8 @@ pub async fn run_stream_monitor(
             }
             publish(&health, Some(report));
 
-            suspects.transfer_leadership(&gatherer.context).await;
-            restart_stalled(&gatherer.context, &stalled_leaders, stalled).await;
+            gatherer.context.placement.fulfil(Rule::SuspectLeaders, suspect_wishes).await;
+            restart_stalled(&gatherer.context, &stalled).await;
 
             sleep(MIN_REQUEST_PAUSE).await;
             let _ = timeout(
@@ -297,6 +297,20 @@ pub async fn run_stream_monitor(
         if is_stopping {
             return;
         }
+    }
+}
+
+/// Asks for new leaders of the `stalled` streams. The first that does not respond ends this, so that timeouts cannot add up.
+async fn restart_stalled(context: &NodeContext, stalled: &[StalledStream]) {
+    if stalled.is_empty() {
+        return;
+    }
+
+    let Ok(nats) = context.connect().await else { return };
+    for stream in stalled {
+        let Ok(info) = nats.stream_info(&stream.name).await else { return };
+        let wishes = stalled_origins::wish(stream, &info).into_iter().collect();
+        context.placement.fulfil(Rule::StalledOrigins, wishes).await;
     }
 }
 

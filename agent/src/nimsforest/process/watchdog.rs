@@ -1,5 +1,5 @@
-//! Accompanies each NimsForest process, in a forest of any size. It has the released process fed, and has
-//! the leaders of its output streams kept on its node. It stops the process if an operation suspends it, its observers are
+//! Accompanies each NimsForest process, in a forest of any size. It has the released process fed, and watches
+//! the leaders of its streams. It stops the process if an operation suspends it, its observers are
 //! gone or its work has stalled. The usual start follows.
 
 use std::net::SocketAddr;
@@ -18,6 +18,7 @@ use crate::nimsforest::failover::fence::{STORE_CLOSE_TIMEOUT, nimsforest_pid};
 use crate::nimsforest::queue::feeder;
 use crate::nimsforest::streams;
 use crate::nimsforest::streams::output_leaders::OutputLeaderKeeper;
+use crate::nimsforest::streams::webhook_leader::watch_webhook_leader;
 use crate::node::{DesiredRunSender, ObservedNodeState};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
@@ -63,7 +64,7 @@ pub(crate) async fn run_watchdog(
                     next_start,
                 );
             };
-            tokio::join!(stop_when_due, serve_run(pid, &restarts.context, &restarts.streams, &events));
+            tokio::join!(stop_when_due, serve_run(pid, &restarts.context, &restarts.streams));
         };
 
         tokio::select! {
@@ -118,12 +119,7 @@ async fn wait_for_stall(context: &NodeContext) {
 }
 
 /// Feeds the process `pid` and places the leaders, from the end of its start.
-async fn serve_run(
-    pid: u32,
-    context: &NodeContext,
-    gatherer: &StreamInventoryGatherer,
-    events: &mpsc::UnboundedSender<String>,
-) -> ! {
+async fn serve_run(pid: u32, context: &NodeContext, gatherer: &StreamInventoryGatherer) -> ! {
     let mut observed = context.observed.clone();
     let address = wait_for_client_address(&observed, pid).await;
     wait_for(&mut observed, |observed| observed.nimsforest.runs.serving_pid() == Some(pid)).await;
@@ -134,7 +130,8 @@ async fn serve_run(
         tokio::select! {
             biased;
             () = queue.wait_for_stop(pid) => {}
-            never = Box::pin(OutputLeaderKeeper::new(address, context, gatherer, events).run()) => match never {},
+            never = Box::pin(OutputLeaderKeeper::new(address, context, gatherer).run()) => match never {},
+            never = Box::pin(watch_webhook_leader(address, context, gatherer)) => match never {},
         }
     };
     tokio::join!(keep_leaders, Box::pin(feeder::feed(pid, address, context))).1

@@ -8,6 +8,7 @@
 
 pub(super) mod leader_evacuation;
 pub(crate) mod output_leaders;
+pub(super) mod webhook_leader;
 
 use std::time::Duration;
 

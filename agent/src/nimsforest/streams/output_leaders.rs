@@ -1,21 +1,17 @@
-//! Keeps the leaders of NimsForest's output streams, `HUMUS` and `KV_SOIL`, on the active node.
-//!
-//! A change of either leader drops the write in flight, which repeats a batch of events or leaves a task out of `KV_SOIL`. The stop
-//! or death of a standby would cause one if it led. A switchover hands the leaders to the successor, but an election may
-//! put them anywhere.
+//! Watches the leaders of NimsForest's [output streams](crate::placement::rules::output_leaders), and has them moved while
+//! NimsForest is idle.
 //!
 //! ```text
 //!   watch ──► pause feeding ──► wait until NimsForest is idle ──► transfer ──► resume feeding ──► watch
 //!                   └─────────────────── failure or timeout ─────────────────────────┘
 //! ```
 //!
-//! A standby node that still leads one of the streams asks for a transfer before a planned stop. If the active node has
-//! no replica, which takes more than five nodes, another standby becomes the leader. The same pause also serves to move
-//! the leader of `RIVER` off that node ([`super::leader_evacuation`]).
+//! A standby node that still leads one of the streams asks for a transfer before a planned stop. The same pause also serves
+//! to move the leader of `RIVER` off that node ([`super::leader_evacuation`]).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use async_nats::client::RequestErrorKind;
@@ -24,19 +20,23 @@ use forest_core::streams::MIN_NODES_FOR_FAILOVER;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsResult;
 use forest_jetstream::hedge::hedge_request;
-use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
+use forest_jetstream::leadership::LeaderMover;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
 use super::leader_evacuation::{ServerStop, evacuate_leaders, leads_input};
 use super::{HUMUS, SOIL, fetch_stream};
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
+use crate::data::wish_executor::ELECTION_TIMEOUT;
 use crate::nimsforest::internals;
 use crate::node::ObservedNodeState;
+use crate::node::nimsforest::queue::EventQueueHandle;
+use crate::placement::rules::output_leaders;
 use crate::placement::stream_status::StreamStatus;
+use crate::placement::wish::Rule;
 
 /// The subject on which a standby node announces its stop. The payload is its name. A notice gets no reply, and is a
 /// request only so that the server reports when NimsForest does not run.
@@ -46,17 +46,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for NimsForest to become idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum wait for a new leader. A transfer takes milliseconds, but the election after a failed one takes up to 9 s.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
-const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time by which the transfer delays the stop of a standby.
 const STOP_DELAY_LIMIT: Duration = IDLE_TIMEOUT.saturating_add(ELECTION_TIMEOUT);
 /// Number of failed queries that a stopping node repeats. Without a quorum, none would succeed.
 const MAX_QUERY_RETRIES: u32 = 2;
-/// Delay after the first failed attempt. It grows quickly, because every attempt holds up NimsForest's input.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
-const RETRY_DELAY_FACTOR: u32 = 4;
-const MAX_RETRY_DELAY: Duration = Duration::from_mins(30);
 
 /// Places the leaders during one run of NimsForest.
 pub(crate) struct OutputLeaderKeeper<'a> {
@@ -64,29 +57,22 @@ pub(crate) struct OutputLeaderKeeper<'a> {
     client: CachedNatsClient,
     context: &'a NodeContext,
     gatherer: &'a StreamInventoryGatherer,
-    events: &'a mpsc::UnboundedSender<String>,
     leaders: LeaderMover,
-    next_attempt_at: Instant,
-    retry_delay: Duration,
 }
 
 impl<'a> OutputLeaderKeeper<'a> {
-    /// `address` is the client port of NimsForest's server. `events` receives the cause of each failed attempt.
+    /// `address` is the client port of NimsForest's server.
     pub(crate) fn new(
         address: SocketAddr,
         context: &'a NodeContext,
         gatherer: &'a StreamInventoryGatherer,
-        events: &'a mpsc::UnboundedSender<String>,
     ) -> Self {
         Self {
             address,
             client: CachedNatsClient::default(),
             context,
             gatherer,
-            events,
             leaders: LeaderMover::default(),
-            next_attempt_at: Instant::now(),
-            retry_delay: INITIAL_RETRY_DELAY,
         }
     }
 
@@ -107,10 +93,7 @@ impl<'a> OutputLeaderKeeper<'a> {
 
         loop {
             let is_replicated = has_replicated_streams(&self.context.observed.borrow());
-            if is_replicated
-                && Instant::now() >= self.next_attempt_at
-                && let Ok(outputs) = self.fetch_outputs().await
-            {
+            if is_replicated && let Ok(outputs) = self.fetch_outputs().await {
                 self.place_leaders(&outputs, None).await;
             }
 
@@ -134,129 +117,70 @@ impl<'a> OutputLeaderKeeper<'a> {
         fetch_output_streams(&self.connect().await?).await
     }
 
-    /// Makes one attempt to move those leaders of the `outputs` that are misplaced.
+    /// Makes one attempt to move those leaders of the `outputs` that are misplaced. Then takes the other leaders off
+    /// `stopping_node`.
     async fn place_leaders(&mut self, outputs: &[StreamStatus], stopping_node: Option<&str>) {
-        let active_node = self.context.settings.node.as_str();
-        let mut transfers = Vec::new();
+        let NodeContext { settings, observed, placement, .. } = self.context;
+        let active_node = settings.node.as_str();
+        let rule = if stopping_node.is_some() { Rule::StoppingStandby } else { Rule::OutputLeaders };
+
+        let mut misplaced = Vec::new();
         for stream in outputs {
-            let successors = list_successors(stream, active_node, stopping_node);
-            if !successors.is_empty() {
-                transfers.push((stream, successors));
+            if let Ok(Some(wish)) = output_leaders::wish(stream, active_node, stopping_node, None)
+                && placement.pause_cause(rule, &wish).is_none()
+            {
+                misplaced.push((stream, wish));
             }
         }
-        if transfers.is_empty() && stopping_node.is_none() {
+        if misplaced.is_empty() && stopping_node.is_none() {
             return;
         }
 
-        let result = self.transfer_when_idle(&transfers, stopping_node).await;
-
-        let Err(err) = result else {
-            self.retry_delay = INITIAL_RETRY_DELAY;
-            return;
+        let nimsforest = observed.borrow().nimsforest.clone();
+        let _pause = nimsforest.queue.pause();
+        let nats = match self.wait_until_idle(&nimsforest.queue).await {
+            Ok(nats) => nats,
+            Err(err) => {
+                for (_, wish) in &misplaced {
+                    placement.record_failure(rule, wish, &format!("{err:#}"));
+                }
+                return;
+            }
         };
-        // A node that stops repeats its notice every second, whatever the delay is.
-        if Instant::now() < self.next_attempt_at {
-            return tracing::debug!("failed again to move the leaders of {HUMUS} and {SOIL}: {err:#}");
+
+        let replicas = self.gatherer.gather_replicas(&[HUMUS, SOIL], &BTreeSet::new()).await;
+        let mut wishes = Vec::new();
+        for (stream, unchecked) in &misplaced {
+            match output_leaders::wish(stream, active_node, stopping_node, Some(&replicas)) {
+                Ok(wish) => wishes.extend(wish),
+                Err(refusal) => placement.record_failure(rule, unchecked, &refusal.to_string()),
+            }
         }
+        let has_refusal = wishes.len() < misplaced.len();
+        let unfulfilled = placement.fulfil(rule, wishes).await;
 
-        let message = format!(
-            "failed to move the leaders of {HUMUS} and {SOIL}, so a write of NimsForest can fail if a standby node \
-             stops; retrying in {} s: {err:#}",
-            self.retry_delay.as_secs()
-        );
-        tracing::warn!("{message}");
-        // Sending fails only while the agent shuts down.
-        let _ = self.events.send(message);
-
-        self.next_attempt_at = Instant::now() + self.retry_delay;
-        self.retry_delay = (self.retry_delay * RETRY_DELAY_FACTOR).min(MAX_RETRY_DELAY);
+        if let Some(node) = stopping_node
+            && !has_refusal
+            && unfulfilled.is_empty()
+        {
+            let stop = ServerStop { node, successor: None };
+            drop(evacuate_leaders(&nats, &self.leaders, stop, &nimsforest.webhooks).await);
+        }
     }
 
-    /// Pauses the feeding of NimsForest, and gives each stream in `transfers` one of the leaders that it is paired with. Then
-    /// takes the other leaders off `stopping_node`.
-    async fn transfer_when_idle(
-        &mut self,
-        transfers: &[(&StreamStatus, Vec<&str>)],
-        stopping_node: Option<&str>,
-    ) -> anyhow::Result<()> {
-        let nimsforest = self.context.observed.borrow().nimsforest.clone();
-        let _pause = nimsforest.queue.pause();
+    /// Waits until NimsForest has finished what it got from the paused `queue`, and returns the connection to its server.
+    async fn wait_until_idle(&mut self, queue: &EventQueueHandle) -> anyhow::Result<NatsClient> {
+        let deadline = Instant::now() + IDLE_TIMEOUT;
+        let nats = self.connect().await?;
+        anyhow::ensure!(queue.wait_for_open_batches(deadline).await, "NimsForest did not become idle");
 
-        let deadline = tokio::time::Instant::now() + IDLE_TIMEOUT;
-        let nats = &self.connect().await?;
-        anyhow::ensure!(
-            nimsforest.queue.wait_for_open_batches(deadline).await,
-            "NimsForest did not become idle"
-        );
         if let Err(err) =
-            internals::wait_until_idle(nats, self.context.settings.listen.monitor, deadline).await
+            internals::wait_until_idle(&nats, self.context.settings.listen.monitor, deadline).await
         {
             tracing::info!("NimsForest may still be working while its leaders move: {err:#}");
         }
-
-        let replicas = self.gatherer.gather_replicas(&[HUMUS, SOIL], &BTreeSet::new()).await;
-        let mut result = Ok(());
-        for (stream, successors) in transfers {
-            let transfer = match stream.choose_leader(successors.iter().copied(), Some(&replicas)) {
-                Ok(successor) => transfer_leader(nats, &self.leaders, &stream.name, successor).await,
-                Err(refusal) => Err(anyhow::anyhow!("{} keeps its leader, because {refusal}", stream.name)),
-            };
-            result = result.and(transfer);
-        }
-
-        if let Some(node) = stopping_node.filter(|_| result.is_ok()) {
-            drop(
-                evacuate_leaders(
-                    nats,
-                    &self.leaders,
-                    ServerStop { node, successor: None },
-                    &nimsforest.webhooks,
-                )
-                .await,
-            );
-        }
-        result
+        Ok(nats)
     }
-}
-
-/// Returns the nodes that should take over as the leader of `stream`, in the order of preference. There are none if the
-/// leader should stay for now, so that NimsForest's input is not paused in vain.
-pub(crate) fn list_successors<'a>(
-    stream: &'a StreamStatus,
-    active_node: &'a str,
-    stopping_node: Option<&str>,
-) -> Vec<&'a str> {
-    let Some(leader) = stream.leader.as_deref() else { return Vec::new() };
-    if leader == active_node || stream.is_reconfiguring {
-        return Vec::new();
-    }
-
-    let mut successors = vec![active_node];
-    if stopping_node == Some(leader) {
-        let followers = stream.followers.iter().map(|(node, _)| node.as_str());
-        successors.extend(followers.filter(|node| *node != active_node));
-    }
-    successors.retain(|node| stream.choose_leader([*node], None).is_ok());
-    successors
-}
-
-/// Makes `successor` the leader of the stream `name`, and waits until it responds as such.
-async fn transfer_leader(
-    nats: &NatsClient,
-    leaders: &LeaderMover,
-    name: &str,
-    successor: &str,
-) -> anyhow::Result<()> {
-    // The request can be dropped, and another replica can win the election.
-    let attempt = || async {
-        let outcome = leaders.transfer(nats, GroupName::stream(name), successor).await?;
-        anyhow::ensure!(outcome == TransferOutcome::Confirmed, "{successor} does not lead {name}");
-        Ok(())
-    };
-    Poller::new(ELECTION_TIMEOUT, ELECTION_POLL_INTERVAL).until(attempt).await?;
-
-    tracing::info!("moved the leader of {name} to {successor}");
-    Ok(())
 }
 
 /// Asks the active node to take the leaders of NimsForest's streams off this standby's server, which is about to stop.
@@ -314,7 +238,7 @@ async fn announce_stop(settings: &AgentSettings) -> anyhow::Result<()> {
 }
 
 /// Returns whether the forest is large enough for NimsForest's streams to have replicas on standby nodes.
-fn has_replicated_streams(observed: &ObservedNodeState) -> bool {
+pub(super) fn has_replicated_streams(observed: &ObservedNodeState) -> bool {
     observed.share.peers().node_ids().len() >= MIN_NODES_FOR_FAILOVER
 }
 
@@ -324,48 +248,4 @@ async fn fetch_output_streams(nats: &NatsClient) -> NatsResult<Vec<StreamStatus>
         outputs.extend(hedge_request(|| fetch_stream(nats, name)).await?);
     }
     Ok(outputs)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns a stream that `n1` leads. The replica on `n2` is behind, and that on `n3` is current.
-    fn humus() -> StreamStatus {
-        StreamStatus {
-            name: HUMUS.to_owned(),
-            leader: Some("n1".to_owned()),
-            followers: vec![("n2".to_owned(), false), ("n3".to_owned(), true)],
-            last_seq: 9,
-            ..StreamStatus::default()
-        }
-    }
-
-    #[test]
-    fn active_node_takes_over_once_its_replica_is_current() {
-        assert_eq!(list_successors(&humus(), "n3", None), ["n3"]);
-        assert!(list_successors(&humus(), "n2", None).is_empty());
-        assert!(list_successors(&humus(), "n1", None).is_empty());
-    }
-
-    #[test]
-    fn stream_is_left_alone_during_an_election_and_a_change_of_replicas() {
-        assert!(list_successors(&StreamStatus { leader: None, ..humus() }, "n3", None).is_empty());
-        assert!(list_successors(&StreamStatus { is_reconfiguring: true, ..humus() }, "n3", None).is_empty());
-    }
-
-    #[test]
-    fn input_is_not_paused_for_a_replica_that_has_failed_verification() {
-        let stream = StreamStatus { failed_replicas: vec!["n3".to_owned()], ..humus() };
-
-        assert!(list_successors(&stream, "n3", Some("n1")).is_empty());
-    }
-
-    #[test]
-    fn standby_takes_over_only_from_a_standby_that_stops() {
-        assert_eq!(list_successors(&humus(), "n4", Some("n1")), ["n3"]);
-        assert!(list_successors(&humus(), "n4", Some("n2")).is_empty());
-        assert!(list_successors(&humus(), "n4", None).is_empty());
-        assert!(list_successors(&humus(), "n1", Some("n1")).is_empty());
-    }
 }

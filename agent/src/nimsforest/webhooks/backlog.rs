@@ -1,5 +1,5 @@
-//! The active node's care of the [stored requests](super::store). It creates their stream, keeps its leader on another
-//! node, delivers the waiting requests one at a time, and reports those that remain.
+//! The active node's care of the [stored requests](super::store). It creates their stream, delivers the waiting
+//! requests one at a time, and reports those that remain.
 //!
 //! A request is deleted only after NimsForest has accepted it, so a crash in between repeats that one. A planned stop waits
 //! for the deletion. A request that gets three server errors while `RIVER` works is parked.
@@ -16,7 +16,6 @@ use forest_core::streams::{MIN_NODES_FOR_FAILOVER, format_count, format_name_lis
 use forest_host::log_repeats::RepeatedLogFilter;
 use forest_jetstream::client::{CachedNatsClient, NatsClient};
 use forest_jetstream::error::NatsResult;
-use forest_jetstream::leadership::{GroupName, LeaderMover};
 use tokio::sync::{Notify, watch};
 
 use super::deliver::LocalDeliverer;
@@ -37,9 +36,8 @@ const SERVER_ERROR_DELAY: Duration = Duration::from_secs(5);
 /// Time after which waiting requests are reported.
 const WAITING_THRESHOLD: Duration = Duration::from_mins(1);
 
-/// The tasks for the stored requests while NimsForest is operational on `node`.
+/// The tasks for the stored requests while NimsForest is operational on this node.
 pub(super) struct WebhookBacklog<'a> {
-    pub(super) node: &'a str,
     /// The client port of NimsForest's server.
     pub(super) server: SocketAddr,
     pub(super) observed: &'a watch::Receiver<ObservedNodeState>,
@@ -68,7 +66,7 @@ impl WebhookBacklog<'_> {
     async fn watch(&self, found_waiting: &Notify) -> ! {
         let poller = Poller::without_timeout(POLL_INTERVAL);
         let mut client = CachedNatsClient::default();
-        let mut placement = StreamPlacement::default();
+        let mut logged_errors = RepeatedLogFilter::default();
         let mut waiting_since = None;
         loop {
             if let Some(nats) = connect(&mut client, self.server).await {
@@ -84,9 +82,12 @@ impl WebhookBacklog<'_> {
                     self.drop_excess(&nats, &counts).await;
                 }
 
-                // A command may be moving replicas and leaders itself.
-                if !self.observed.borrow().share.is_command_running() {
-                    placement.reconcile(&nats, self.node).await;
+                // A command may be moving replicas itself.
+                if !self.observed.borrow().share.is_command_running()
+                    && let Err(err) = create_missing_stream(&nats).await
+                    && logged_errors.admits(&err.to_string(), Instant::now())
+                {
+                    tracing::warn!(%err, "failed to create the stream that stores webhooks during a failover; retrying");
                 }
             }
             poller.pause().await;
@@ -219,48 +220,17 @@ fn describe_stored(counts: &StoredWebhookCounts, waited: Duration) -> StoredWebh
     }
 }
 
-/// Creates the stream, and keeps its leader off the active node. If the leader died with that node, the election could
-/// outlast the time for which a sender waits. The failover controller changes the stream's replicas.
-#[derive(Default)]
-struct StreamPlacement {
-    leaders: LeaderMover,
-    /// Whether the active node was the leader at the last check. `stream verify` lets each replica lead for a moment.
-    was_leader: bool,
-    logged_errors: RepeatedLogFilter,
-}
+/// Creates the stream once the forest can replicate it. The failover controller changes its replicas later.
+async fn create_missing_stream(nats: &NatsClient) -> NatsResult<()> {
+    // The stream does not respond during an election, which is no failure of this task.
+    let Ok(None) = fetch_stream(nats, WEBHOOK_STREAM).await else { return Ok(()) };
 
-impl StreamPlacement {
-    async fn reconcile(&mut self, nats: &NatsClient, node: &str) {
-        if let Err(err) = self.try_reconcile(nats, node).await
-            && self.logged_errors.admits(&err.to_string(), Instant::now())
-        {
-            tracing::warn!(%err, "failed to prepare the stream that stores webhooks during a failover; retrying");
-        }
+    // The lease's stream is scaled up once the witness has gone, on which no replica may land.
+    let lease = fetch_stream(nats, LEASE_STREAM).await?;
+    if lease.is_some_and(|lease| lease.replicas >= MIN_NODES_FOR_FAILOVER) {
+        store::create(nats).await?;
     }
-
-    async fn try_reconcile(&mut self, nats: &NatsClient, node: &str) -> NatsResult<()> {
-        // The stream does not respond during an election, which is no failure of this task.
-        let Ok(stream) = fetch_stream(nats, WEBHOOK_STREAM).await else { return Ok(()) };
-        let Some(stream) = stream else {
-            // The lease's stream is scaled up once the witness has gone, on which no replica may land.
-            let lease = fetch_stream(nats, LEASE_STREAM).await?;
-            if lease.is_some_and(|lease| lease.replicas >= MIN_NODES_FOR_FAILOVER) {
-                store::create(nats).await?;
-            }
-            return Ok(());
-        };
-
-        let is_leader = stream.leader.as_deref() == Some(node) && !stream.is_reconfiguring;
-        let was_leader = std::mem::replace(&mut self.was_leader, is_leader);
-        let followers = stream.followers.iter().map(|(follower, _)| follower.as_str());
-        if is_leader
-            && was_leader
-            && let Ok(successor) = stream.choose_leader(followers, None)
-        {
-            self.leaders.transfer(nats, GroupName::stream(WEBHOOK_STREAM), successor).await?;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -123,8 +123,7 @@ impl WebhookService {
                 let Some(DeliveryTarget { server, webhooks }) = target else {
                     return std::future::pending().await;
                 };
-                let node = self.settings.node.as_str();
-                let backlog = WebhookBacklog { node, server, observed: &self.observed, handle, local };
+                let backlog = WebhookBacklog { server, observed: &self.observed, handle, local };
                 tokio::select! {
                     never = deliver::deliver(server, webhooks, &counter, local) => never,
                     never = backlog.run() => never,

@@ -113,7 +113,7 @@ pub fn build_steps(
         auxiliary_binary.clone(),
         supervisor_tx,
         versions,
-        streams.clone(),
+        context.as_ref().map(|context| context.placement.clone()),
     );
     let engine = EngineReconcileStep::new(&share_client, standby_binary, supervisor_tx, versions, restarts);
     let ingress = IngressServerReconcileStep::new(&share_client, auxiliary_binary, supervisor_tx, versions);

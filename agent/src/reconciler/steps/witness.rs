@@ -9,7 +9,9 @@ use forest_basics::fault::Fault;
 use forest_basics::reason::Reason;
 use forest_core::cluster_record::{ClusterRecordFile, QuorumWitnessAssignment};
 use forest_core::spec::server_config::ConfiguredServer;
+use forest_core::streams::format_name_list;
 use forest_host::supervisor::ChildProcessControlRequest;
+use forest_jetstream::mover::format_causes;
 use forest_jetstream::peer_remove::PeerRemover;
 
 use self::decide::{
@@ -18,8 +20,6 @@ use self::decide::{
 use super::binaries::auxiliary::AuxiliaryServerBinary;
 use super::step::server_launch::{AuxiliaryServerControl, validate_and_stage};
 use crate::config::AgentSettings;
-use crate::data::stream_inventory::StreamInventoryGatherer;
-use crate::data::witness_replicas;
 use crate::host::blocking::run_blocking;
 use crate::membership::inputs::MembershipPlanWithInputs;
 use crate::membership::plan::QuorumWitnessPlan;
@@ -29,6 +29,9 @@ use crate::node::nimsforest::role::DesiredNimsforestRole;
 use crate::node::{
     ChildProcessName, DesiredRunSender, ObservedClusterMember, ObservedNodeState, ObservedShare,
 };
+use crate::placement::planner::PlacementPlanner;
+use crate::placement::rules::witness_replicas;
+use crate::placement::wish::Rule;
 use crate::reconciler::steps::{
     ReconcileDecision, ReconcileStep, ReconcileStepCheckOutcome, ReconcileStepSyncStatus,
 };
@@ -59,7 +62,7 @@ pub struct QuorumWitnessReconcileStep {
     versions: BinaryVersionCache,
     remover: PeerRemover,
     /// `None` in a command that only checks.
-    streams: Option<StreamInventoryGatherer>,
+    placement: Option<PlacementPlanner>,
 }
 
 /// The result of comparing the witness's actual and desired state.
@@ -77,14 +80,14 @@ impl QuorumWitnessReconcileStep {
         binary: AuxiliaryServerBinary,
         supervisor_tx: &DesiredRunSender,
         versions: &BinaryVersionCache,
-        streams: Option<StreamInventoryGatherer>,
+        placement: Option<PlacementPlanner>,
     ) -> Self {
         let settings = Arc::clone(&share_client.settings);
         let cluster_records = ClusterRecordStore::new(share_client.clone());
         let remover = PeerRemover::default();
         let control = AuxiliaryServerControl::new(ChildProcessName::Witness, supervisor_tx.clone());
         let versions = versions.clone();
-        Self { settings, binary, cluster_records, control, versions, remover, streams }
+        Self { settings, binary, cluster_records, control, versions, remover, placement }
     }
 
     /// Compares the witness's actual state with its desired state. Blocks, but writes nothing.
@@ -240,14 +243,21 @@ impl QuorumWitnessReconcileStep {
         observed: &ObservedClusterMember,
         name: &str,
     ) -> Result<String, Fault> {
+        let Some(placement) = &self.placement else {
+            return Err(Fault::new(Reason::StreamOnWitness, "only the daemon can move streams"));
+        };
         let members = observed.cluster.view.meta_group.iter().flat_map(|group| &group.members);
-        let nodes = members.filter(|member| member.current && member.name != name);
-        let nodes = nodes.count();
-        let gatherer = self
-            .streams
-            .as_ref()
-            .ok_or_else(|| Fault::new(Reason::StreamOnWitness, "only the daemon can move streams"))?;
-        witness_replicas::move_off_witness(gatherer, &replicas_to_move(observed), name, nodes).await
+        let nodes = members.filter(|member| member.current && member.name != name).count();
+        let streams = replicas_to_move(observed);
+
+        let wishes = witness_replicas::wishes(&streams, name, nodes);
+        let unfulfilled = placement.fulfil(Rule::WitnessReplicas, wishes).await;
+        if !unfulfilled.is_empty() {
+            let message =
+                format!("failed to move streams off the witness {name}: {}", format_causes(&unfulfilled));
+            return Err(Fault::new(Reason::StreamOnWitness, message));
+        }
+        Ok(format!("moved {} off the witness", format_name_list(&streams)))
     }
 
     /// Applies `change` to the cluster record. Returns `summary`, or says that nothing was written.

@@ -28,7 +28,7 @@ const MAX_CONCURRENT_REQUESTS: usize = 8;
 /// Stores each newer document that a peer has, and requests a reconcile pass for it. Never returns.
 #[expect(clippy::disallowed_methods, reason = "the delay limits the rate of requests")]
 pub async fn fetch_documents_from_peers(context: NodeContext, reconcile_requests: Arc<Notify>) {
-    let NodeContext { settings, observed, mut status_updates } = context;
+    let NodeContext { settings, observed, mut status_updates, .. } = context;
     // The requests use the protocol of the built-in share on every kind of share, because that authenticates both nodes.
     let client = BuiltInShare::new(Arc::clone(&settings));
     // Nodes begin at different peers, so that they do not all ask the same one.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub type ReplicaGoals = BTreeMap<String, ReplicaGoal>;
 
 /// The state to which a stream and its consumers are taken. The default only undoes what an earlier move has left.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaGoal {
     /// The number of replicas of the stream. Each consumer gets its own count back, as far as the stream allows.
     pub count: ReplicaCountGoal,
@@ -28,7 +28,7 @@ pub struct ReplicaGoal {
 }
 
 /// The number of replicas that a stream should have.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReplicaCountGoal {
     /// The present count, less any replicas that a move has added temporarily.
     #[default]

@@ -6,10 +6,9 @@ use forest_core::streams::{AssignedStreams, ReplicaSuspicion, StreamInventory, S
 use serde_json::json;
 
 use super::*;
-use crate::data::stream_inventory::stalled_origins;
 use crate::membership::gate;
 use crate::nimsforest::streams::leader_evacuation::{self, ServerStop};
-use crate::nimsforest::streams::output_leaders;
+use crate::placement::rules::{output_leaders, stalled_origins, webhook_leader};
 
 const LAST_SEQ: u64 = 9;
 
@@ -94,9 +93,12 @@ impl Follower {
     }
 
     fn leads_output(self) -> bool {
-        let stream = self.stream_info().into();
-        let successors = output_leaders::list_successors(&stream, "n2", None);
-        stream.choose_leader(successors, Some(&self.inventory())).is_ok()
+        let wish = output_leaders::wish(&self.stream_info().into(), "n2", None, Some(&self.inventory()));
+        wish.is_ok_and(|wish| wish.is_some())
+    }
+
+    fn leads_stored_webhooks(self) -> bool {
+        webhook_leader::wish(&self.stream_info().into(), "n1", &self.inventory()).is_some()
     }
 }
 
@@ -105,15 +107,15 @@ fn replica_takes_over_only_if_nothing_that_is_known_speaks_against_it() {
     // A stalled leader and a stopping one are replaced on the leader's report alone.
     #[rustfmt::skip]
     let table = [
-        //                              suspect gate   stalled stopping output
-        (Follower::Intact,             [true,   true,  true,   true,    true]),
-        (Follower::Behind,             [false,  false, false,  false,   false]),
-        (Follower::Offline,            [false,  false, false,  false,   false]),
-        (Follower::Unread,             [false,  false, true,   true,    true]),
-        (Follower::Empty,              [false,  false, true,   true,    false]),
-        (Follower::PartlyCopied,       [false,  false, true,   true,    false]),
-        (Follower::FewerMessages,      [false,  false, true,   true,    false]),
-        (Follower::FailedVerification, [false,  false, false,  false,   false]),
+        //                              suspect gate   stalled stopping output webhooks
+        (Follower::Intact,             [true,   true,  true,   true,    true,  true]),
+        (Follower::Behind,             [false,  false, false,  false,   false, false]),
+        (Follower::Offline,            [false,  false, false,  false,   false, false]),
+        (Follower::Unread,             [false,  false, true,   true,    true,  true]),
+        (Follower::Empty,              [false,  false, true,   true,    false, false]),
+        (Follower::PartlyCopied,       [false,  false, true,   true,    false, false]),
+        (Follower::FewerMessages,      [false,  false, true,   true,    false, false]),
+        (Follower::FailedVerification, [false,  false, false,  false,   false, false]),
     ];
 
     for (follower, expected) in table {
@@ -123,6 +125,7 @@ fn replica_takes_over_only_if_nothing_that_is_known_speaks_against_it() {
             follower.replaces_stalled_leader(),
             follower.replaces_stopping_leader(),
             follower.leads_output(),
+            follower.leads_stored_webhooks(),
         ];
 
         assert_eq!(answers, expected, "{follower:?}");

@@ -6,21 +6,18 @@
 
 use forest_core::nats::monitor::StreamInfo;
 use forest_core::streams::{LeaderCandidate, StreamInventory, choose_leader};
-use forest_jetstream::client::NatsClient;
-use forest_jetstream::error::NatsResult;
-use forest_jetstream::leadership::{GroupName, LeaderMover, TransferOutcome};
 
-use crate::context::NodeContext;
+use crate::placement::wish::Wish;
 
 /// A replicated stream that has stopped reading its origins.
-pub(super) struct StalledStream {
-    stream: String,
+pub struct StalledStream {
+    pub name: String,
     /// The server that led it at that time.
     leader: String,
 }
 
-/// Returns the replicated streams that are stalled.
-pub(super) fn find_stalled(inventory: &StreamInventory) -> Vec<StalledStream> {
+/// Returns the replicated streams that are stalled. Health reports those that stay so as `stream_source_stalled`.
+pub fn find_stalled(inventory: &StreamInventory) -> Vec<StalledStream> {
     let stalled = inventory.streams.iter().filter(|stream| {
         stream.replication.replicas.len() > 1
             && stream.suspect_replicas().is_empty()
@@ -28,50 +25,18 @@ pub(super) fn find_stalled(inventory: &StreamInventory) -> Vec<StalledStream> {
     });
     stalled
         .filter_map(|stream| {
-            Some(StalledStream { stream: stream.name.clone(), leader: stream.replication.leader.clone()? })
+            Some(StalledStream { name: stream.name.clone(), leader: stream.replication.leader.clone()? })
         })
         .collect()
 }
 
-/// Replaces the leaders of the `stalled` streams where that is possible and safe. Health reports the others as
-/// `stream_source_stalled`. A failure ends the pass, so that timeouts cannot add up.
-pub(super) async fn restart_stalled(
-    context: &NodeContext,
-    leaders: &LeaderMover,
-    stalled: Vec<StalledStream>,
-) {
-    if stalled.is_empty() {
-        return;
-    }
-    let Ok(nats) = context.connect().await else { return };
-    for StalledStream { stream, leader } in stalled {
-        if let Err(err) = replace_leader(&nats, leaders, &stream, &leader).await {
-            tracing::debug!(?stream, "failed to restart the origins of a stream: {err}");
-            return;
-        }
-    }
-}
-
-/// Transfers the leadership of `stream` if that is safe, unless the other monitoring node has replaced `leader` already.
-async fn replace_leader(
-    nats: &NatsClient,
-    leaders: &LeaderMover,
-    stream: &str,
-    leader: &str,
-) -> NatsResult<()> {
-    let info = nats.stream_info(stream).await?;
-    let has_same_leader = info.cluster.as_ref().is_some_and(|group| group.leader == leader);
-    if has_same_leader
-        && let Some(successor) = safe_successor(&info)
-        && leaders.transfer(nats, GroupName::stream(stream), successor).await? != TransferOutcome::Postponed
-    {
-        tracing::warn!(?stream, "asked {successor} to lead a stream that has stopped reading its origins");
-    }
-    Ok(())
+/// Returns the wish for another leader of `stalled`, if its current `info` shows that to be safe.
+pub fn wish(stalled: &StalledStream, info: &StreamInfo) -> Option<Wish> {
+    Some(Wish::for_leader(&stalled.name, &stalled.leader, safe_successor(info)?))
 }
 
 /// Returns a follower that would resume at the same position. It finds that of a source in the stored messages.
-pub(crate) fn safe_successor(info: &StreamInfo) -> Option<&str> {
+pub fn safe_successor(info: &StreamInfo) -> Option<&str> {
     let StreamInfo { config, state, .. } = info;
     let keeps_position = config.mirror.is_some()
         || state.messages == state.last_seq

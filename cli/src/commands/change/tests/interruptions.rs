@@ -12,7 +12,9 @@ use forest_basics::testing::{sample_path, sampling};
 use forest_core::health::GateState;
 use forest_core::signed_document::{ClosedPorts, ForestLifecycleStatus};
 
-use super::simulation::{CommandRun, Device, HARMFUL_ENGINE, HARMFUL_FILE, SimulatedForest, binaries};
+use super::simulation::{
+    CommandRun, Device, HARMFUL_ENGINE, HARMFUL_FILE, HOSTNAME, SimulatedForest, binaries,
+};
 use crate::error::CliError;
 use crate::observe::state::ObservedForest;
 use crate::plan::members::PruneOptions;
@@ -111,8 +113,8 @@ impl Exploration {
 
 /// Returns all that must not depend on where a command was killed.
 fn outcome(forest: &SimulatedForest) -> impl PartialEq + Debug {
-    let SimulatedForest { nodes, created, completed_work, .. } = forest;
-    (&forest.document().membership, &forest.document().spec, nodes, created, completed_work)
+    let SimulatedForest { nodes, created, completed_work, entrance, .. } = forest;
+    (&forest.document().membership, &forest.document().spec, nodes, created, completed_work, entrance)
 }
 
 /// A command, with every forest that killing it can leave.
@@ -393,6 +395,39 @@ fn apply_that_prunes_a_dead_node_and_upgrades() {
             upgrade("old", "new")(target, observed)
         });
     command.assert_resumes_to(&[1, 3]).assert_cancels_cleanly();
+}
+
+/// Applies a spec with a public port, and with or without a load balancer in front of it.
+fn apply_public_port(nodes: usize, has_load_balancer: bool) -> impl TargetEdit {
+    apply(&format!(
+        "nodes: {nodes}\nhetzner: {{ ipv4: true, load_balancer: {has_load_balancer} }}\n\
+         clients: {{ hostnames: [{HOSTNAME}] }}\nports: {{ hooks: {{ port: 8081, tls_port: 443, from: [any] }} }}"
+    ))
+}
+
+#[test]
+fn plant_behind_a_load_balancer() {
+    KilledCommand::new(&SimulatedForest::default(), apply_public_port(2, true))
+        .assert_resumes_to(&[1, 2])
+        .assert_cancels_cleanly();
+}
+
+#[test]
+fn load_balancer_that_is_turned_on_or_off() {
+    for is_on in [true, false] {
+        let before = SimulatedForest::default().after(&apply_public_port(2, !is_on));
+        KilledCommand::new(&before, apply_public_port(2, is_on))
+            .assert_resumes_to(&[1, 2])
+            .assert_cancels_cleanly();
+    }
+}
+
+#[test]
+fn replacement_behind_a_load_balancer() {
+    let before = SimulatedForest::default().after(&apply_public_port(2, true));
+    KilledCommand::new(&before, |target, observed| target.replace_member(&node(1), observed))
+        .assert_resumes_to(&[2, 3])
+        .assert_cancels_cleanly();
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! An operator's device, which runs commands against a simulated forest.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
@@ -19,6 +20,7 @@ use forest_core::testing::ssh_key_of;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
+use super::load_balancer::SimulatedEntrance;
 use super::machines::SimulatedMachines;
 use super::{FOREST, OPERATOR, SimulatedForest};
 use crate::args::GlobalArgs;
@@ -188,7 +190,11 @@ impl Device {
         let mut http = NodeProbeHttpClient::new().unwrap();
         http.simulated_agents = Some(Arc::new(connection.clone()));
         let machines = Rc::new(SimulatedMachines { connection: connection.clone(), share: share.clone() });
+        let entrance =
+            Rc::new(SimulatedEntrance { connection: connection.clone(), published_at: Cell::new(None) });
         let services = ProviderServices {
+            dns: Some(entrance.clone()),
+            load_balancers: Some(entrance),
             ssh_keys: Some(Rc::new(connection.clone())),
             share_accounts: Some(machines.clone()),
             processes: Some(machines.clone()),
@@ -250,6 +256,7 @@ impl Connection {
     pub(super) fn apply<T>(&self, effect: impl FnOnce(&mut SimulatedForest) -> T) -> T {
         let result = effect(&mut self.forest());
         let stage = self.forest().clone();
+        stage.assert_name_works();
         let is_killed = !self.kill_points.is_empty() && self.kill_points.contains(&stage.fingerprint());
         self.stages.lock().unwrap().push(stage);
         let effects = self.stages.lock().unwrap().len();

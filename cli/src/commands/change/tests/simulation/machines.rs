@@ -68,7 +68,9 @@ impl Machines for SimulatedMachines {
             hosts: Ok(nodes.keys().map(|id| (id.clone(), address)).collect()),
             machines: nodes
                 .iter()
-                .map(|(id, node)| (id.clone(), NodeMachine::cloud(node.server_type.clone())))
+                .map(|(id, SimulatedNode { server_type, has_ipv4, .. })| {
+                    (id.clone(), NodeMachine::Cloud { server_type: server_type.clone(), has_ipv4: *has_ipv4 })
+                })
                 .collect(),
             ..NodeDiscoveryResult::default()
         }
@@ -229,6 +231,7 @@ impl MachineOrder for SimulatedOrder<'_> {
             power: Power::Stopped,
             gate: None,
             authorized_keys: AuthorizedKeysFile::default().edited(&self.ssh_keys, &[]),
+            has_ipv4: document.spec.hetzner.ipv4 == Some(true),
             is_registered: false,
             agent_digest: binaries.agent.sha256.to_string(),
             engine_digest: binaries.engine.sha256.to_string(),

@@ -3,6 +3,7 @@
 //! ```text
 //!                         ┌── Machines, Transport ──► machines ──┐
 //! Change ──► Executor ────┼── /health ──────────────► agent ─────┼──► SimulatedForest
+//!                         ├── LoadBalancers, DNS ► load_balancer ┤
 //!                         └── ShareChannel ─────────► share ─────┘
 //! ```
 //!
@@ -11,6 +12,7 @@
 
 mod agent;
 mod device;
+mod load_balancer;
 mod machines;
 mod share;
 mod ssh_keys;
@@ -30,6 +32,8 @@ use forest_core::spec::server_config::ServerConfig;
 
 pub(super) use self::agent::{HARMFUL_ENGINE, HARMFUL_FILE};
 pub(super) use self::device::{CommandRun, Device};
+use self::load_balancer::Entrance;
+pub(super) use self::load_balancer::HOSTNAME;
 use self::share::ShareDirectory;
 use crate::machines::ssh_keys::AuthorizedKeysFile;
 use crate::plan::tests::model::{Power, TargetEdit, apply, node};
@@ -61,6 +65,7 @@ pub(crate) struct SimulatedNode {
     pub(super) power: Power,
     pub(super) gate: Option<GateState>,
     pub(super) authorized_keys: AuthorizedKeysFile,
+    has_ipv4: bool,
     is_registered: bool,
     agent_digest: String,
     engine_digest: String,
@@ -85,6 +90,7 @@ pub(crate) struct SimulatedForest {
     pub(super) server_limit: Option<usize>,
     /// The ssh keys of the provider's project.
     pub(super) project_keys: Vec<AuthorizedKey>,
+    pub(super) entrance: Entrance,
     /// The nodes that have a tombstone.
     departed: BTreeSet<NodeId>,
     /// The document that each node has stored.
@@ -162,9 +168,9 @@ impl SimulatedForest {
         let ForestDocument { membership, spec, server_rollout, deployment, engine_files, .. } = document;
         let signed =
             serde_json::json!((membership, spec, server_rollout, deployment, engine_files, remaining));
-        let Self { nodes, created, completed_work, departed, loaded_files, .. } = self;
+        let Self { nodes, created, completed_work, departed, loaded_files, entrance, .. } = self;
         format!(
-            "{nodes:?} {signed} {created:?} {completed_work:?} {departed:?} {}",
+            "{nodes:?} {signed} {created:?} {completed_work:?} {departed:?} {entrance:?} {}",
             loaded_files == engine_files
         )
     }
@@ -179,6 +185,7 @@ impl SimulatedForest {
         assert!(active.is_disjoint(&self.departed));
         assert_eq!(active.len(), document.admitted().count(), "exactly the members are admitted");
         assert!(document.server_rollout.is_finished());
+        self.assert_entrance_matches_document();
         assert_eq!(self.loaded_files, document.engine_files);
         assert_eq!(self.loaded_files.get(HARMFUL_FILE), None);
         let signed = deployment::section::<SignedBinaries>(document).unwrap().unwrap();

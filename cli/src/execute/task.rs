@@ -16,7 +16,8 @@ use futures::future::try_join_all;
 
 use crate::error::CliError;
 use crate::execute::bucket::check_bucket;
-use crate::execute::restore::{check_restore, run_restore};
+use crate::execute::restore::check::check_restore;
+use crate::execute::restore::run_restore;
 use crate::execute::revoke::resume_lockout;
 use crate::execute::rotation::{ClientCaBundleReport, await_new_root};
 use crate::execute::sequence_gaps::advance_stream;

@@ -206,7 +206,11 @@ impl ForgetDeadNodeCommand<'_> {
             return Err(Fault::new(Reason::QuorumLost, message).with_remedy(remedy).into());
         }
 
-        let mut strays = self.find_stray_voters(&registry, &record).await?;
+        // Without a leader, the voters can be listed only after the rescue.
+        let mut strays = Vec::new();
+        if leader.is_some() {
+            strays = self.find_stray_voters(&registry, &record).await?;
+        }
         let operation = ServerOperation::Remove { nodes: [self.names.clone(), strays.clone()].concat() };
         let guard = NodeDataGuard::check(self.settings, &operation).await;
         if self.dry_run {

@@ -1,7 +1,7 @@
 //! Finds and peer-removes the voters of the meta group whose names are not node IDs.
 //!
 //! An attacker with a node's credentials can add a server of any name. The cluster record cannot mark such a server as
-//! dead, so it is removed directly.
+//! dead, so it is removed directly. The witnesses that an unfinished departure leaves behind go the same way.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use crate::timeouts::OPERATION_REQUEST_TIMEOUT;
 
 /// Maximum wait for the removal of all stray voters, which may include an election.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Returns the stray voters, given the names of the forest's `nodes`. Finds none without a meta leader or a user of the
-/// system account.
+/// Returns the stray voters, given the names of the forest's `nodes`. Finds none without a user of the system account.
 ///
 /// # Errors
-/// Fails if the local server does not respond.
+/// Fails if the local server does not respond, or if no meta leader lists the voters in time.
 pub async fn find(
     settings: &AgentSettings,
     record: &SharedClusterRecord,
@@ -38,11 +38,19 @@ pub async fn find(
         return Ok(Vec::new());
     }
     let nats = system_client(settings).await?;
-    let group = fetch_meta_group(&nats).await?;
+    let poller = Poller::new(ELECTION_TIMEOUT, POLL_INTERVAL);
+    let group = loop {
+        if let Some(group) = fetch_meta_group(&nats).await? {
+            break group;
+        }
+        let message = "failed to list the voters of the meta group, because it has no leader";
+        poller.pause_or(Fault::new(Reason::QuorumLost, message)).await?;
+    };
+
     let witnesses = record.witness.iter().chain(record.leaving.iter().flat_map(|leaving| &leaving.witness));
     let known = nodes.iter().chain(witnesses.map(|witness| &witness.name));
     let known_ids = known.map(|name| system::peer_id(name)).collect();
-    let voters = group.into_iter().flat_map(|group| group.members).map(|member| member.name);
+    let voters = group.members.into_iter().map(|member| member.name);
     Ok(voters.filter(|name| is_stray(name, &known_ids)).collect())
 }
 

@@ -8,6 +8,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::rc::Rc;
 use std::time::Duration;
 
+use forest_basics::id::NodeId;
 use forest_basics::reason::Reason;
 use forest_basics::size::format_bytes;
 use forest_basics::wait::Poller;
@@ -43,7 +44,6 @@ pub(super) async fn run_restore(
     progress: &mut ProgressReporter,
 ) -> Result<(), CliError> {
     let backup = open_backup(executor, restore)?;
-    let forest = &executor.document.forest;
     if restore.closed_ports != ClosedPorts::None {
         apply_settings(executor, &SettingsChange::default(), progress).await?;
     }
@@ -72,13 +72,37 @@ pub(super) async fn run_restore(
     let saved = if is_later_attempt { describe_safety_backups(executor, restore) } else { None };
     let undo = saved.or_else(|| report.safety_backup.as_ref().map(|id| describe_undo(executor, id)));
 
-    let streams = &report.streams;
-    let lines = &mut executor.results.tasks.lines;
+    let lines = describe_result(executor, restore, &backup, &report.streams, undo).await;
+    executor.results.tasks.lines.push(lines);
+    executor.results.tasks.restored = report;
+
+    // A forest that was planted for the restore has already taken an empty scheduled backup, which would count
+    // as the last good one for a whole interval. After a partial restore, however, `latest` must keep selecting the
+    // backup that has the other streams.
+    if executor.document.spec.backup_schedule().is_some()
+        && executor.document.instance != backup.manifest.backup.instance
+        && restore.streams.is_empty()
+    {
+        let line = back_up_restored_streams(executor, &node).await;
+        executor.results.tasks.lines.push(line);
+    }
+    Ok(())
+}
+
+async fn describe_result(
+    executor: &Executor<'_>,
+    restore: &BackupRestore,
+    backup: &OpenedBackup,
+    streams: &[PlannedStreamRestore],
+    undo: Option<String>,
+) -> Text {
+    let forest = &executor.document.forest;
     let count = pluralize(streams.len(), "stream");
+    let mut lines = Text::default();
     lines.push(format!("restored {count} from backup {} into {forest}", restore.reference));
     if !streams.is_empty() {
         let rows = streams.iter().map(|stream| {
-            vec![stream.name.clone(), stream.action.label().to_owned(), describe_contents(stream, &backup)]
+            vec![stream.name.clone(), stream.action.label().to_owned(), describe_contents(stream, backup)]
         });
         lines.push(Table::new(&["stream", "action", "contents"], rows).shortened());
     }
@@ -95,30 +119,25 @@ pub(super) async fn run_restore(
         let silent = &probe.target.node;
         lines.push(Text::warning(format!("{silent} does not respond; run `morpheus doctor {forest}`")));
     }
-    executor.results.tasks.restored = report;
+    lines
+}
 
-    // A forest that was planted for the restore has already taken an empty scheduled backup, which would count
-    // as the last good one for a whole interval. After a partial restore, however, `latest` must keep selecting the
-    // backup that has the other streams.
-    if executor.document.spec.backup_schedule().is_some()
-        && executor.document.instance != backup.manifest.backup.instance
-        && restore.streams.is_empty()
-    {
-        let request = rpc::BackUp { streams: Vec::new(), full: false, ends_restore: true };
-        let result = executor.forest.call(&node, request, &mut executor.cx.ui.progress()).await;
-        let result = result.and_then(|new| match new.backup.incompleteness() {
-            Some(fault) => Err(fault.into()),
-            None => Ok(new.backup.id),
-        });
-        lines.push(match result {
-            Ok(id) => Text::note(format!("took backup {id} of the restored streams")),
-            Err(err) => Text::warning(format!(
-                "the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
-                sanitize::line(&err.message)
-            )),
-        });
+/// Takes a backup on `node`, and describes the result.
+async fn back_up_restored_streams(executor: &Executor<'_>, node: &NodeId) -> Text {
+    let forest = &executor.document.forest;
+    let request = rpc::BackUp { streams: Vec::new(), full: false, ends_restore: true };
+    let result = executor.forest.call(node, request, &mut executor.cx.ui.progress()).await;
+    let result = result.and_then(|new| match new.backup.incompleteness() {
+        Some(fault) => Err(fault.into()),
+        None => Ok(new.backup.id),
+    });
+    match result {
+        Ok(id) => Text::note(format!("took backup {id} of the restored streams")),
+        Err(err) => Text::warning(format!(
+            "the restored streams may have no backup yet: {}; run `morpheus backup create {forest}`",
+            sanitize::line(&err.message)
+        )),
     }
-    Ok(())
 }
 
 /// Waits until the servers have loaded the accounts' limits, and fails unless every restored stream works with them.

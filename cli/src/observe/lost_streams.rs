@@ -39,7 +39,8 @@ impl StreamCopy {
     fn is_lost_from(&self, live: &InventoryStream) -> bool {
         let Some(contents) = live.contents else { return true };
         let has_later_start = live.message_times.first.is_some_and(|first| first > self.taken_at);
-        Some(contents.last_seq) < self.last_seq || (contents.first_seq == 1 && has_later_start)
+        self.last_seq.is_some_and(|copied| contents.last_seq < copied)
+            || (contents.first_seq == 1 && has_later_start)
     }
 }
 
@@ -84,7 +85,9 @@ impl LostStreamBackups {
             if streams.is_empty() {
                 break;
             }
-            let Ok(VerifiedBackup { manifest, author }) = repository.verified(id, &trust) else { continue };
+            let Some(VerifiedBackup { manifest, author }) = repository.verified_if_valid(id, &trust)? else {
+                continue;
+            };
             let backup = &manifest.backup;
             let belongs_to_restore = backup.during_restore || backup.before_restore_of.is_some();
             if author == BackupAuthor::Revoked || belongs_to_restore || backup.started_at > lost_at {

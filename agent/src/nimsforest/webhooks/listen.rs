@@ -15,6 +15,7 @@ use super::relay::WebhookRelay;
 use super::sources::WebhookSources;
 use super::{WebhookService, forward};
 use crate::application_ports::{ApplicationPort, ApplicationPortKind};
+use crate::host::blocking::run_blocking;
 use crate::listener::{self, AcceptedConnection, ConnTimeouts};
 use crate::nimsforest::process::forest_yaml::DEFAULT_CONFIG_PATHS;
 use crate::nimsforest::process::watchdog::wait_for;
@@ -46,7 +47,8 @@ impl WebhookService {
         wait_for(&mut observed, |observed| observed.network.firewall_start_blocker.is_none()).await;
 
         loop {
-            let address = self.configured_address().await;
+            // The engine step reports variables that cannot be resolved.
+            let address = self.configured_address().await.unwrap_or_default();
             let port = address.as_deref().map(|address| self.listen(address)).transpose();
             handle.set_listen_fault(port.as_ref().err().cloned());
             let Ok(Some(port)) = port else {
@@ -55,16 +57,23 @@ impl WebhookService {
             };
 
             let serve = |connection| serve_connection(connection, app.clone(), handle.clone());
-            let address_changed =
-                async { while poller.pause().await && self.configured_address().await == address {} };
             tokio::select! {
                 Err(err) = port.serve(serve) => {
                     tracing::warn!(%err, "failed to serve the webhook port; retrying");
                     poller.pause().await;
                 }
-                () = address_changed => {}
+                () = self.wait_for_other_address(address.as_deref()) => {}
             }
         }
+    }
+
+    /// Returns once the port belongs elsewhere than on `address`. NimsForest keeps running with its old variables while
+    /// the new ones cannot be read, so the port stays open then.
+    async fn wait_for_other_address(&self, address: Option<&str>) {
+        let has_changed = async || self.configured_address().await.is_ok_and(|new| new.as_deref() != address);
+        let poller = self.settings_poller();
+        poller.pause().await;
+        poller.until_true(has_changed).await;
     }
 
     fn listen(&self, address: &str) -> Result<ApplicationPort, Fault> {
@@ -94,17 +103,17 @@ impl WebhookService {
     }
 
     /// Returns the address on which this node accepts webhooks, or `None` if NimsForest has no webhook source or the
-    /// node has been removed. The engine step reports variables that cannot be resolved.
-    async fn configured_address(&self) -> Option<String> {
+    /// node has been removed.
+    async fn configured_address(&self) -> Result<Option<String>, Fault> {
         let settings = Arc::clone(&self.settings);
         let share = self.observed.borrow().share.clone();
         if share.removed_at.is_some() || self.runs_without_webhooks() {
-            return None;
+            return Ok(None);
         }
 
         let resolve = move || {
             let secrets = share.trusted.as_ref().map(|last_read| &last_read.env);
-            let env = launch_options::resolve_env(&settings, secrets).ok()?;
+            let env = launch_options::resolve_env(&settings, secrets)?;
             let variable = |name: &str| {
                 let (_, value) = env.iter().find(|(variable, _)| variable == name)?;
                 Some(value.expose()).filter(|value| !value.is_empty())
@@ -115,11 +124,11 @@ impl WebhookService {
                 || variable("FOREST_CONFIG").is_some()
                 || DEFAULT_CONFIG_PATHS.into_iter().any(exists);
             if !has_config {
-                return None;
+                return Ok(None);
             }
-            Some(variable(NIMSFOREST_WEBHOOK_VARIABLE).unwrap_or(DEFAULT_ADDRESS).to_owned())
+            Ok(Some(variable(NIMSFOREST_WEBHOOK_VARIABLE).unwrap_or(DEFAULT_ADDRESS).to_owned()))
         };
-        tokio::task::spawn_blocking(resolve).await.ok()?
+        run_blocking(resolve).await
     }
 }
 

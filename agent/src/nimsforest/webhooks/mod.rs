@@ -165,7 +165,8 @@ impl WebhookService {
         }
     }
 
-    /// Returns the text of that file, which is empty if there is none. Only the active node installs the signed files.
+    /// Returns the text of `forest.yaml`, which is empty if there is none, or `None` if it cannot be read. Only the active
+    /// node installs the signed files.
     async fn forest_yaml(&self) -> Option<String> {
         let share = self.observed.borrow().share.clone();
         let files = share.engine_files();

@@ -246,8 +246,13 @@ impl QuorumWitnessReconcileStep {
         let Some(placement) = &self.placement else {
             return Err(Fault::new(Reason::StreamOnWitness, "only the daemon can move streams"));
         };
-        let members = observed.cluster.view.meta_group.iter().flat_map(|group| &group.members);
-        let nodes = members.filter(|member| member.current && member.name != name).count();
+        // Counting no node would leave each stream with one replica.
+        let Some(group) = &observed.cluster.view.meta_group else {
+            let message =
+                format!("the streams stay on the witness {name} until the meta leader lists the nodes");
+            return Err(Fault::new(Reason::StreamOnWitness, message));
+        };
+        let nodes = group.members.iter().filter(|member| member.current && member.name != name).count();
         let streams = replicas_to_move(observed);
 
         let wishes = witness_replicas::wishes(&streams, name, nodes);

@@ -128,10 +128,14 @@ fn includes_last_good_backup(
     let last_good = repository.latest(&trust, &document.instance, Timestamp::now())?.good;
 
     // The nodes still remember a later one whose node has left.
-    let mut deleted = ids.iter().filter_map(|id| Some(repository.verified(id, &trust).ok()?.manifest.backup));
-    Ok(deleted.any(|backup| {
-        backup.is_good() && backup.instance == document.instance && Some(backup.started_at) >= last_good
-    }))
+    for id in ids {
+        let Some(found) = repository.verified_if_valid(id, &trust)? else { continue };
+        let backup = found.manifest.backup;
+        if backup.is_good() && backup.instance == document.instance && Some(backup.started_at) >= last_good {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 impl DeleteBackupsArgs {

@@ -2,7 +2,6 @@
 
 use forest_basics::reason::Reason;
 use forest_core::backup::BackupTrust;
-use forest_core::backup_location::BackupId;
 use forest_core::signed_document::ClosedPorts;
 use forest_core::spec::MachineProviderKind;
 
@@ -11,6 +10,7 @@ use crate::execute::Executor;
 use crate::observe::backup::location::BackupLocation;
 use crate::observe::backup::{MAX_CHECKED_MANIFESTS, OpenedBackup};
 use crate::plan::task::BackupRestore;
+use crate::sanitize;
 use crate::transport::shell_quote::quote;
 use crate::ui::format_node_list;
 
@@ -120,15 +120,17 @@ pub(super) fn describe_safety_backups(executor: &Executor<'_>, restore: &BackupR
         return None;
     }
 
-    let repository = BackupLocation::target(executor.share(), &executor.document.forest).ok()?.repository;
-    let trust = BackupTrust::of(&executor.document);
-    let is_own = |id: &BackupId| {
-        repository
-            .verified(id, &trust)
-            .is_ok_and(|found| found.manifest.backup.before_restore_of.as_ref() == Some(&restore.backup))
+    let ids = match find_safety_backups(executor, restore) {
+        Ok(ids) => ids,
+        Err(error) => {
+            return Some(format!(
+                "it is unknown in which backups the replaced streams were saved, because the backups cannot be read: {}; \
+                 once they can be, see `morpheus backup list {}`",
+                sanitize::line(&error.message),
+                executor.document.forest
+            ));
+        }
     };
-    let recent = repository.ids().ok()?.into_iter().take(MAX_CHECKED_MANIFESTS);
-    let ids = recent.filter(is_own).map(|id| id.to_string()).collect::<Vec<_>>();
     if ids.is_empty() {
         return None;
     }
@@ -148,4 +150,19 @@ pub(super) fn describe_safety_backups(executor: &Executor<'_>, restore: &BackupR
         "streams that this backup replaces were saved in {ids} (named by the time in UTC); \
          only the earliest since this restore began has them all; with its ID, {undo}"
     ))
+}
+
+fn find_safety_backups(executor: &Executor<'_>, restore: &BackupRestore) -> Result<Vec<String>, CliError> {
+    let repository = BackupLocation::target(executor.share(), &executor.document.forest)?.repository;
+    let trust = BackupTrust::of(&executor.document);
+
+    let mut ids = Vec::new();
+    for id in repository.ids()?.into_iter().take(MAX_CHECKED_MANIFESTS) {
+        if let Some(found) = repository.verified_if_valid(&id, &trust)?
+            && found.manifest.backup.before_restore_of.as_ref() == Some(&restore.backup)
+        {
+            ids.push(id.to_string());
+        }
+    }
+    Ok(ids)
 }

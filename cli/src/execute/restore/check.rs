@@ -7,7 +7,7 @@ use forest_core::backup::{BackedUpStream, DataListings, SnapshotFileKind};
 use forest_core::nats::account::account_of;
 use forest_core::rpc::UnlockedSnapshot;
 use forest_core::signed_document::{ForestDocument, ForestLifecycleStatus};
-use forest_core::streams::restore::{DisplacedMessages, StreamRestoreAction};
+use forest_core::streams::restore::{DisplacedMessages, PlannedStreamRestore, StreamRestoreAction};
 use forest_core::streams::{RIVER, format_count};
 
 use super::advice::{advise_on_damage, restore_alternatives};
@@ -20,7 +20,8 @@ use crate::plan::summary::{ChangeAction, PlanSummary};
 use crate::plan::task::BackupRestore;
 use crate::sanitize;
 
-/// Adds each stream of `restore` to `summary`, or fails with the reasons why the forest cannot take them.
+/// Adds each stream of `restore` to `summary`, or fails with the reasons why the forest cannot take them. The executor keeps
+/// the plan, because the restore may delete only the streams that the summary has named.
 pub(in crate::execute) async fn check_restore(
     executor: &mut Executor<'_>,
     restore: &BackupRestore,
@@ -45,7 +46,7 @@ pub(in crate::execute) async fn check_restore(
         for snapshot in &backup.snapshots {
             describe_unchecked(&snapshot.stream, summary);
         }
-        return check_snapshots(executor, &backup).await;
+        return check_server_version(executor, &backup).await;
     }
 
     let node = executor.forest.select_working_node("restore the backup").await?;
@@ -85,29 +86,10 @@ pub(in crate::execute) async fn check_restore(
     }
 
     for stream in &plan.streams {
-        let name = sanitize::line(&stream.name);
-        let contents = describe_contents(stream, &backup);
-        match stream.action {
-            StreamRestoreAction::Keep => {
-                summary.notes.push(format!("{name} is already restored, and is kept"));
-            }
-            StreamRestoreAction::Create => summary.add(ChangeAction::Restore, name, contents),
-            StreamRestoreAction::Replace => {
-                let fate = match restore.takes_safety_backup {
-                    true => "backed up, and then deleted",
-                    false => "permanently deleted",
-                };
-                let displaced = describe_displaced(stream.displaced);
-                let detail = format!("{contents}; its {displaced} and its consumers will be {fate}");
-                summary.add(ChangeAction::Replace, name, detail);
-                executor.inputs.replaced_streams.push(stream.name.clone());
-            }
-        }
-        for difference in &stream.live_differences {
-            summary.add(ChangeAction::Change, sanitize::line(&stream.name), sanitize::line(difference));
-        }
-        summary.notes.extend(remarks(stream));
+        describe_stream(stream, restore, &backup, summary);
     }
+    let replaced = plan.streams.iter().filter(|stream| stream.action == StreamRestoreAction::Replace);
+    executor.inputs.replaced_streams.extend(replaced.map(|stream| stream.name.clone()));
 
     let has_bucket = executor.document.spec.backup.as_ref().is_some_and(|backup| backup.to.is_some());
     if restore.takes_safety_backup
@@ -125,8 +107,37 @@ pub(in crate::execute) async fn check_restore(
     Ok(())
 }
 
+fn describe_stream(
+    stream: &PlannedStreamRestore,
+    restore: &BackupRestore,
+    backup: &OpenedBackup,
+    summary: &mut PlanSummary,
+) {
+    let name = sanitize::line(&stream.name);
+    let contents = describe_contents(stream, backup);
+    match stream.action {
+        StreamRestoreAction::Keep => {
+            summary.notes.push(format!("{name} is already restored, and is kept"));
+        }
+        StreamRestoreAction::Create => summary.add(ChangeAction::Restore, name, contents),
+        StreamRestoreAction::Replace => {
+            let fate = match restore.takes_safety_backup {
+                true => "backed up, and then deleted",
+                false => "permanently deleted",
+            };
+            let displaced = describe_displaced(stream.displaced);
+            let detail = format!("{contents}; its {displaced} and its consumers will be {fate}");
+            summary.add(ChangeAction::Replace, name, detail);
+        }
+    }
+    for difference in &stream.live_differences {
+        summary.add(ChangeAction::Change, sanitize::line(&stream.name), sanitize::line(difference));
+    }
+    summary.notes.extend(remarks(stream));
+}
+
 /// Checks that the planned server can restore the snapshots, before any machine is created.
-async fn check_snapshots(executor: &Executor<'_>, backup: &OpenedBackup) -> Result<(), CliError> {
+async fn check_server_version(executor: &Executor<'_>, backup: &OpenedBackup) -> Result<(), CliError> {
     let needed = backup.server_version();
     if let Some(quote) = executor.inputs.order.as_ref().map(|order| order.quote())
         && quote.binaries.engine_kind == EngineKind::NatsServer

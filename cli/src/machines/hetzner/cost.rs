@@ -26,8 +26,7 @@ impl Billing for HetznerProvider {
 }
 
 impl HetznerProvider {
-    /// Fetches the Hetzner project's billed resources and their prices. If Storage Boxes cannot be listed, the result
-    /// leaves them out.
+    /// Fetches the Hetzner project's billed resources and their prices.
     async fn fetch_cost(&self) -> Result<MonthlyCost, CliError> {
         let api = self.api()?;
         let managed_selector = label_selector(&[MANAGED_BY_LABEL]);
@@ -38,8 +37,7 @@ impl HetznerProvider {
             api.currency()
         )?;
         let storage_client = self.storage_client()?;
-        let (boxes, box_types) =
-            try_join!(storage_client.list_boxes(), storage_client.list_box_types()).unwrap_or_default();
+        let (boxes, box_types) = try_join!(storage_client.list_boxes(), storage_client.list_box_types())?;
 
         let mut cost = total_cost(&servers, &types, &boxes, &box_types, currency);
         cost.load_balancers = balancers.len();

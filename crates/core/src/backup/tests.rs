@@ -203,7 +203,8 @@ fn retention_keeps_the_last_backup_from_before_a_stream_lost_its_messages() {
 #[test]
 fn backup_that_the_storage_does_not_deliver_leaves_every_search_without_an_answer() {
     type Search = fn(&WritableRepository, &BackupSummary) -> Option<Fault>;
-    let searches: [(&str, Search); 4] = [
+    let searches: [(&str, Search); 5] = [
+        ("one backup", |backups, _| backups.verified_if_valid(&id(2), &TRUST).err()),
         ("missing stream", |backups, _| backups.newest_holding(["GONE".to_owned()].into(), &TRUST).err()),
         ("failed stream", |backups, newest| backups.last_with_failed_streams(newest, &TRUST).err()),
         ("lost messages", |backups, newest| backups.last_before_loss(newest, &TRUST).err()),
@@ -240,6 +241,7 @@ fn deletion_keeps_data_that_a_running_backup_or_an_unreadable_manifest_may_need(
     fs::write(repository.display_path(&id(2).manifest_path()), "{").unwrap();
     repository.delete(&[]).unwrap();
     assert_eq!(repository.verified(&id(2), &TRUST).unwrap_err().reason, Reason::BackupCorrupt);
+    assert!(repository.verified_if_valid(&id(2), &TRUST).unwrap().is_none());
     assert!(second.streams.iter().all(|stream| is_intact(&repository, stream)));
 }
 

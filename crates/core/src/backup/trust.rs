@@ -241,6 +241,22 @@ impl<S: BackupStorage + ?Sized> BackupRepository<S> {
         document.file().signer()
     }
 
+    /// Like [`Self::verified`], for a search. It returns `None` for a backup that is forged or damaged, or has been deleted.
+    ///
+    /// # Errors
+    /// Fails if the storage does, because the backup may then be the one that is sought.
+    pub fn verified_if_valid(
+        &self,
+        id: &BackupId,
+        trust: &BackupTrust,
+    ) -> Result<Option<VerifiedBackup>, Fault> {
+        match self.verified(id, trust) {
+            Ok(backup) => Ok(Some(backup)),
+            Err(err) if err.is_backup_storage_failure() => Err(err),
+            Err(_) => Ok(None),
+        }
+    }
+
     /// Reads a backup for the schedule or for retention, for which a manifest that was put back after its backup was
     /// deleted must not count.
     pub(super) fn existing(&self, id: &BackupId, trust: &BackupTrust) -> Result<VerifiedBackup, Fault> {

@@ -215,13 +215,16 @@ pub(super) fn restore(
     Ok(block_on_with_signals(cancel, restore)?)
 }
 
-/// Keeps backups and retention out of `repository` until the result is dropped. A repository that is too full for the
-/// marker takes no backup either, so a restore proceeds without it.
+/// Keeps backups and retention out of `repository` until the result is dropped. A restore proceeds without the marker,
+/// because it must also work from a repository that is full or read-only.
 fn hold<'a>(repository: &'a WritableRepository, settings: &AgentSettings) -> Option<PendingBackup<'a>> {
     PendingBackup::hold(
         repository,
         BackupId::at(Timestamp::now()),
         &format!("a restore by {}", settings.node),
+    )
+    .inspect_err(
+        |fault| tracing::warn!(%fault, "failed to keep retention away from the backup during its restore"),
     )
     .ok()
 }

@@ -179,7 +179,7 @@ impl ForgetDeadNodeCommand<'_> {
         // The daemon must be running, because it takes part in the removal.
         daemon_report(self.settings).await?;
 
-        let voters = self.count_voters(&registry, &record).await;
+        let voters = self.count_voters(&registry, &record).await?;
         let quorum_needed = voters.rescue_quorum();
         let mut leader = rescue::wait_for_lasting_meta_leader(self.settings, &self.names).await?;
         // A compromised node can have taken the witness's vote as well as its own, which leaves exactly half of them.
@@ -295,14 +295,24 @@ impl ForgetDeadNodeCommand<'_> {
 
     /// Counts the voters, of which the survivors are up. Other nodes may be dead along with a dead one, so they count only
     /// if they have a route. Next to a compromised node they run.
-    async fn count_voters(&self, registry: &Registry, record: &SharedClusterRecord) -> MetaVoters {
+    async fn count_voters(
+        &self,
+        registry: &Registry,
+        record: &SharedClusterRecord,
+    ) -> Result<MetaVoters, Fault> {
         let read = async {
             let monitor = MonitoringClient::new(OPERATION_REQUEST_TIMEOUT).ok()?;
             let address = self.settings.listen.monitor;
             let meta = monitor.jsz(address).await.ok().and_then(|jsz| jsz.meta_cluster);
             Some((monitor.routez(address).await.ok()?, meta.map_or(0, |meta| meta.cluster_size)))
         };
-        let (routez, voters) = read.await.unwrap_or_default();
+        let read = read.await;
+        // Counting only this node would lower the quorum to one, and each survivor could then elect itself.
+        if read.is_none() && self.request.rescue && !self.request.compromised && !self.dry_run {
+            let message = "cannot count the surviving nodes, because the local server does not respond";
+            return Err(Fault::new(Reason::NatsUnreachable, message));
+        }
+        let (routez, voters) = read.unwrap_or_default();
 
         let runs = |node: &str| {
             self.request.compromised
@@ -323,7 +333,7 @@ impl ForgetDeadNodeCommand<'_> {
                 .is_some_and(|witness| !self.names.contains(&witness.node) && runs(&witness.name));
 
         let votes = survivors + usize::from(has_witness);
-        MetaVoters::of_reported_size(votes, voters)
+        Ok(MetaVoters::of_reported_size(votes, voters))
     }
 
     async fn ensure_mover<'a>(
@@ -505,7 +515,12 @@ impl ForgetDeadNodeCommand<'_> {
     }
 
     async fn list_leaderless_streams(&self) -> Vec<String> {
-        let streams = self.inventory().await.unwrap_or_default().streams.into_iter();
+        let inventory = self.inventory().await.inspect_err(|err| {
+            print_diagnostic(&format!(
+                "it is unknown which streams have no leader: {err}; run `forest-agent streams`"
+            ));
+        });
+        let streams = inventory.unwrap_or_default().streams.into_iter();
         streams
             .filter(|stream| stream.replication.availability < DataAvailability::Unknown)
             .map(|stream| stream.name)

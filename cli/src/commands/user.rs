@@ -488,7 +488,15 @@ async fn set_allowed_networks(networks: Option<Vec<String>>, mut change: Change<
 
     let has_no_firewall =
         |report: &HealthReport| report.checks[HealthCheckName::FirewallRules].observed_value.is_null();
-    let reports = forest.health_reports().await.into_iter().flatten();
+    let reports = forest.health_reports().await;
+    for (target, _) in forest.nodes.targets.iter().zip(&reports).filter(|(_, report)| report.is_err()) {
+        text.push(Text::warning(format!(
+            "{} does not respond, and may still admit other addresses",
+            target.node
+        )));
+    }
+
+    let reports = reports.into_iter().flatten();
     let without_firewall: Vec<String> =
         reports.filter(has_no_firewall).map(|report| report.node_id.into()).collect();
     if !without_firewall.is_empty() {

@@ -119,6 +119,9 @@ pub(super) async fn sign_move(
         executor.document.admitted_nodes().filter(|node| reading.has_answer_from(node)).cloned().collect();
     executor.forest.deliver_document(&members).await;
     executor.cx.lock.acquire(share, id).await?;
+    if earlier_deployments.len() < executor.document.file_history.deployments.len() {
+        executor.cx.ui.print_warning("some earlier deployments cannot be read, and are no longer kept");
+    }
     for (path, content) in earlier_deployments {
         if let Err(error) = share.storage.backend().write_new(&path, &content) {
             let cause = CliError::from(error).message;

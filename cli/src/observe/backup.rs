@@ -255,25 +255,29 @@ impl OpenedBackup {
 
     /// Returns the newest older backup that is good, holds `streams`, and needs neither a missing file nor the `damaged`
     /// one. Successive backups share most of their files.
-    pub(crate) fn older_without_file(&self, damaged: Option<&str>, streams: &[String]) -> Option<BackupId> {
+    pub(crate) fn older_without_file(
+        &self,
+        damaged: Option<&str>,
+        streams: &[String],
+    ) -> Result<Option<BackupId>, Fault> {
         // A node may reach the repository by another path than this machine does.
         let is_damaged = |path: &str| damaged.is_some_and(|file| Path::new(file).ends_with(path));
 
         let mut listings = DataListings::default();
-        let mut older = self.repository.ids().ok()?.into_iter().filter(|id| *id < self.manifest.backup.id);
-        older.find(|id| {
-            self.repository.verified(id, &self.trust).is_ok_and(|VerifiedBackup { manifest, author }| {
-                author != BackupAuthor::Revoked
-                    && manifest.backup.is_good()
-                    && manifest.backup.messages > 0
-                    && streams.iter().all(|name| has_stream(&manifest, name))
-                    && manifest.files().all(|(path, _)| !is_damaged(&path))
-                    && self
-                        .repository
-                        .missing_files(&manifest, &mut listings)
-                        .is_ok_and(|files| files.is_empty())
-            })
-        })
+        for id in self.repository.ids()?.into_iter().filter(|id| *id < self.manifest.backup.id) {
+            if let Some(VerifiedBackup { manifest, author }) =
+                self.repository.verified_if_valid(&id, &self.trust)?
+                && author != BackupAuthor::Revoked
+                && manifest.backup.is_good()
+                && manifest.backup.messages > 0
+                && streams.iter().all(|name| has_stream(&manifest, name))
+                && manifest.files().all(|(path, _)| !is_damaged(&path))
+                && self.repository.missing_files(&manifest, &mut listings)?.is_empty()
+            {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
     }
 
     /// Fails if `document` has revoked the node that took the backup.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use forest_basics::fault::Fault;
 use forest_core::backup::BackupTrust;
 use forest_core::backup_location::BackupId;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -19,7 +20,7 @@ pub(super) struct BackupSearch {
     /// The start of the last search, and the streams that it was for.
     started: Option<(Instant, BTreeSet<String>)>,
     /// Only one search runs at a time, because the share may hang.
-    running: Option<JoinHandle<BTreeMap<String, BackupId>>>,
+    running: Option<JoinHandle<Result<BTreeMap<String, BackupId>, Fault>>>,
     found: BTreeMap<String, BackupId>,
 }
 
@@ -30,8 +31,11 @@ impl BackupSearch {
         gatherer: &StreamInventoryGatherer,
         missing: BTreeSet<String>,
     ) -> BTreeMap<String, BackupId> {
-        if let Some(search) = self.running.take_if(|search| search.is_finished()) {
-            self.found = search.await.unwrap_or_default();
+        // A search that fails does not show that an earlier result is gone.
+        if let Some(search) = self.running.take_if(|search| search.is_finished())
+            && let Ok(Ok(found)) = search.await
+        {
+            self.found = found;
         }
 
         self.found.retain(|stream, _| missing.contains(stream));
@@ -49,7 +53,6 @@ impl BackupSearch {
                 let trust = BackupTrust::of(document.content());
                 open_target(&settings, document.content())
                     .and_then(|target| target.newest_holding(missing, &trust))
-                    .unwrap_or_default()
             }));
         }
 

@@ -60,6 +60,13 @@ pub(super) async fn run(args: &DeleteBackupsArgs, cx: &CliCommandContext<'_>) ->
 
     let share = find_backup_share(forest, None, cx);
     let document = share.as_ref().ok().and_then(|share| share.documents().read_signed(forest).ok());
+    if let Ok(share) = &share
+        && document.is_some()
+        && args.expired
+    {
+        // This machine's copy of the document may have an outdated `backup.keep`.
+        share.documents().check_offered_document(forest)?;
+    }
     let ids = args.select(&repository, document.as_ref())?;
     let remaining = repository.ids()?.iter().filter(|id| !ids.contains(id)).count();
     let path = repository.display_path("");

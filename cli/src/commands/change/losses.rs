@@ -24,10 +24,14 @@ impl Change<'_> {
             streams.extend(announced_losses(&report.plan));
 
             // Nothing records which streams the interrupted attempt has emptied, so all are checked.
-            if report.plan.resumes_rescue
-                && let Ok(inventory) = self.executor.read_streams().await
-            {
-                streams.extend(inventory.streams.into_iter().map(|stream| stream.name));
+            if report.plan.resumes_rescue {
+                match self.executor.read_streams().await {
+                    Ok(inventory) => streams.extend(inventory.streams.into_iter().map(|stream| stream.name)),
+                    Err(_) => report.add_line(Text::note(format!(
+                        "it is unknown which streams the rescue has emptied; see `morpheus stream list {}`",
+                        report.forest_id
+                    ))),
+                }
             }
         }
 

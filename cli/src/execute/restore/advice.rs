@@ -56,7 +56,7 @@ pub(super) fn advise_on_damage(
     let is_half_recreated = restore.closed_ports == ClosedPorts::All && !executor.is_new;
     let forest = &executor.document.forest;
     let advice = match backup.older_without_file(error.damaged_file.as_deref(), &restore.streams) {
-        Some(id) => {
+        Ok(Some(id)) => {
             let reference = backup.reference_to(&id);
             let command = if executor.inputs.backup.is_some() && !executor.has_record {
                 // Only the command line has the machines and binaries for a forest that is yet to be planted.
@@ -69,12 +69,16 @@ pub(super) fn advise_on_damage(
                 "the older backup {id} does not need that file; to go back to it, run `{command}`; afterwards,"
             )
         }
-        None if is_half_recreated || executor.inputs.takes_over_restore => {
+        Ok(None) if is_half_recreated || executor.inputs.takes_over_restore => {
             format!(
                 "no older backup can take its place; run `morpheus node repair {forest} --cancel`; afterwards,"
             )
         }
-        None => "no older backup can take its place;".to_owned(),
+        Ok(None) => "no older backup can take its place;".to_owned(),
+        Err(fault) => format!(
+            "the older backups cannot be read ({}); once they can be, see `morpheus backup list {forest}`;",
+            sanitize::line(&fault.message)
+        ),
     };
     error.with_next(format!("{advice} you can restore the intact streams of this backup with --stream"))
 }

@@ -64,6 +64,9 @@ fn try_review(
 
     let catalog = repository.read_catalog(&mut trust, None, &|_| {})?;
     if problems.is_empty() && !catalog.backups.iter().any(|backup| backup.summary.is_good()) {
+        if let Some(unread) = catalog.rejected.iter().find(|other| other.cause.is_backup_storage_failure()) {
+            return Err(unread.cause.clone().into());
+        }
         problems.extend(find_loss(forest, schedule));
     }
     let newest = catalog.backups.iter().find(|backup| !backup.summary.filtered);
@@ -90,6 +93,7 @@ fn find_damage(
             Ok(found) if found.author != BackupAuthor::Revoked && found.manifest.backup.is_good() => {
                 return find_lost_files(repository, &found.manifest);
             }
+            Err(err) if err.is_backup_storage_failure() => return Err(err.into()),
             // Retention may have deleted the backup since the listing.
             Err(err) if require_backup(repository, id).is_ok() => {
                 let next = "find out who changed the backups; `morpheus backup list FOREST` shows the usable backups";

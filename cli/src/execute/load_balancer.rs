@@ -138,7 +138,8 @@ pub(super) async fn update(
     let addresses =
         balancers.update(&executor.forest.record, &executor.document, ordered_in(executor)).await?;
     if addresses == signed {
-        return Ok(());
+        // A command may have been interrupted after it had signed them, and before it had moved the records.
+        return publish_addresses(executor, &[]).await.map(drop);
     }
 
     await_service(executor, &[], progress).await?;

@@ -189,9 +189,13 @@ impl Device {
         let share = RegistryClient::simulated(connection.clone(), false).with_operator(None, &env);
         let mut http = NodeProbeHttpClient::new().unwrap();
         http.simulated_agents = Some(Arc::new(connection.clone()));
-        let machines = Rc::new(SimulatedMachines { connection: connection.clone(), share: share.clone() });
         let entrance =
             Rc::new(SimulatedEntrance { connection: connection.clone(), published_at: Cell::new(None) });
+        let machines = Rc::new(SimulatedMachines {
+            connection: connection.clone(),
+            share: share.clone(),
+            entrance: entrance.clone(),
+        });
         let services = ProviderServices {
             dns: Some(entrance.clone()),
             load_balancers: Some(entrance),

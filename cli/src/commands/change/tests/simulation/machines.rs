@@ -1,6 +1,7 @@
 //! The provider of the simulated servers, and the way to each of them.
 
 use std::net::Ipv4Addr;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -15,11 +16,12 @@ use tokio::process::Command;
 
 use super::agent::key_of;
 use super::device::Connection;
+use super::load_balancer::SimulatedEntrance;
 use super::{SimulatedNode, binaries};
 use crate::args::NodeBinaryAndMachineArgs;
 use crate::error::CliError;
 use crate::machines::discovery::{LocatedForest, NodeDiscoveryResult, NodeWithoutAddress, OrphanedResource};
-use crate::machines::services::{LocalProcesses, ShareAccounts};
+use crate::machines::services::{DnsRecords as _, LocalProcesses, ShareAccounts};
 use crate::machines::shutdown::ForestShutdown;
 use crate::machines::ssh_keys::{AuthorizedKeysFile, SshKeyStore as _};
 use crate::machines::{
@@ -41,6 +43,7 @@ use crate::ui::progress::ProgressReporter;
 pub(super) struct SimulatedMachines {
     pub(super) connection: Connection,
     pub(super) share: RegistryClient,
+    pub(super) entrance: Rc<SimulatedEntrance>,
 }
 
 fn probe_address(id: &NodeId) -> NodeProbeAddress {
@@ -91,8 +94,8 @@ impl Machines for SimulatedMachines {
         })
     }
 
-    async fn reconcile(&self, _: &ForestRecord, _: &[OrphanedResource]) -> Result<(), CliError> {
-        Ok(())
+    async fn reconcile(&self, record: &ForestRecord, _: &[OrphanedResource]) -> Result<(), CliError> {
+        self.entrance.publish(record, &[]).await.map(drop)
     }
 
     async fn order<'a>(&'a self, request: OrderRequest<'_>) -> Result<Box<dyn MachineOrder + 'a>, CliError> {
@@ -221,7 +224,7 @@ impl MachineOrder for SimulatedOrder<'_> {
         nodes: &[NodeId],
         _: &mut ProgressReporter,
     ) -> Result<Vec<NodeAwaitingReadiness>, CliError> {
-        let SimulatedMachines { connection, share } = self.machines;
+        let SimulatedMachines { connection, share, .. } = self.machines;
         connection.upload_keys(&self.ssh_keys).await?;
         let keys: Vec<_> = nodes.iter().map(|id| (id.clone(), key_of(id).public_key().clone())).collect();
         let document = share.documents().admit(&record.id, &keys)?;

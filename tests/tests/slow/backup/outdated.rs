@@ -36,7 +36,6 @@ fn restore_leaves_out_removed_users_and_asks_about_those_that_the_file_lacks() {
         cli.run_ok(&[&restore[..], &[flag]].concat());
         let users = cli.run_ok(&["export", "grove"])["users"].take();
         cli.connect_as("shop").publish_numbered("orders.new", 1);
-        cli.run_ok(&["teardown", "grove"]);
         Vec::from_iter(users.as_object().unwrap().keys().cloned())
     };
 
@@ -44,6 +43,7 @@ fn restore_leaves_out_removed_users_and_asks_about_those_that_the_file_lacks() {
     assert!(refusal.contains(": tool;") && !refusal.contains("intern"), "{refusal}");
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
     assert_eq!(restore_users("--keep-undeclared"), ["shop", "tool"]);
+    cli.run_ok(&["teardown", "grove"]);
     assert_eq!(restore_users("--prune"), ["shop"]);
 }
 

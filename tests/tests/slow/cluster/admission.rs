@@ -73,27 +73,24 @@ fn assert_stores_messages(node: &Node, replicas: usize) {
     });
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn three_nodes_without_an_operator_form_an_open_cluster_that_survives_a_duplicate_and_a_lost_key() {
-    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
+/// This needs three healthy nodes without an operator, and leaves a stream behind.
+pub(super) fn open_forest_survives_a_duplicate_and_a_lost_key(forest: &TestForest) {
     let members = |forest: &TestForest| signed::read_document(&share_dir(forest), "grove").membership.members;
-    let first_members = members(&forest);
+    let first_members = members(forest);
     assert_eq!(first_members.len(), 3);
     assert!(forest.nodes.iter().all(|node| node.health()["admission"] == "open"));
 
     let duplicate = node_builder("grove-node-3", &forest.server).registry(forest.registry()).start();
     duplicate.wait_for_reason("engine:process", "id_conflict");
-    assert_eq!(members(&forest), first_members);
+    assert_eq!(members(forest), first_members);
     drop(duplicate);
 
     fs::remove_file(forest.nodes[2].path("state/node.key")).unwrap();
-    wait_until("the node has admitted its new key", || (members(&forest) != first_members).then_some(()));
-    let document = signed::read_document(&share_dir(&forest), "grove");
+    wait_until("the node has admitted its new key", || (members(forest) != first_members).then_some(()));
+    let document = signed::read_document(&share_dir(forest), "grove");
     forest.nodes.iter().for_each(|node| wait_until_applied(node, &document));
     forest.wait_until_healthy();
     assert_stores_messages(&forest.nodes[2], 3);
-    forest.stop();
 }
 
 #[test]
@@ -144,7 +141,6 @@ fn node_with_a_damaged_key_starts_no_server_until_its_new_key_is_admitted() {
     publish(&forest, &mut document);
     assert_eq!(node.wait_until_healthy()["admission"], "closed");
     assert_stores_messages(node, 1);
-    forest.stop();
 }
 
 #[test]
@@ -199,7 +195,6 @@ fn assert_absent_member_catches_up(is_withheld: bool) {
     let counter = || signed::read_document(&share_dir(&forest), "grove").counter;
     wait_for_value("a node has restored the document", counter, |counter| *counter == document.counter);
     assert_stores_messages(&forest.nodes[1], 3);
-    forest.stop();
 }
 
 #[test]

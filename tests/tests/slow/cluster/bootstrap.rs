@@ -48,7 +48,6 @@ fn three_nodes_that_start_before_the_deadline_bootstrap_without_a_quorum_witness
     assert_eq!(forest.cluster_record_json()["witness_epoch"], 0);
     assert!(!forest.cluster_record().is_pair_bootstrap);
     founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind(&mut forest);
-    forest.stop();
 }
 
 fn founder_deletes_its_bootstrap_stream_and_one_that_a_killed_agent_left_behind(forest: &mut TestForest) {
@@ -80,7 +79,6 @@ fn first_node_bootstraps_with_a_quorum_witness_and_reports_it_if_an_expected_nod
     assert!(has_fallen_back(&forest));
     forest.start_node();
     forest.wait_until_healthy();
-    forest.stop();
 }
 
 #[test]
@@ -102,7 +100,6 @@ fn first_node_bootstraps_the_cluster_even_if_a_peers_nats_server_cannot_start() 
     assert!(has_fallen_back(&forest));
     drop(listeners);
     forest.wait_until_healthy();
-    forest.stop();
 }
 
 #[test]
@@ -115,5 +112,4 @@ fn bootstrap_forms_one_meta_group_although_each_node_is_killed() {
         node.start();
     }
     forest.wait_until_healthy();
-    forest.stop();
 }

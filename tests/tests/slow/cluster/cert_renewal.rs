@@ -63,7 +63,6 @@ fn node_keeps_its_routes_when_the_agent_clock_is_off_by_23_hours() {
         forest.wait_until_restarted(&[(1, pid)]);
         forest.wait_until_healthy();
     }
-    forest.stop();
 }
 
 /// The agents begin in the past, because the clock of nats-server cannot be shifted.
@@ -112,5 +111,4 @@ fn certificates_are_renewed_after_61_days_without_an_operator_and_with_the_same_
     forest.wait_until_restarted(&[(1, pid)]);
     forest.wait_until_healthy();
     assert_none_lost(&client, &published.acknowledged);
-    forest.stop();
 }

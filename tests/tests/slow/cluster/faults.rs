@@ -10,6 +10,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
 use serde_json::Value;
 
+use super::admission::open_forest_survives_a_duplicate_and_a_lost_key;
 use crate::common::cluster::{TestForest, wait_for_zero_restarts};
 
 #[test]
@@ -47,7 +48,7 @@ fn forest_recovers_from_stopped_rebuilt_and_killed_nodes() {
     cluster_restarts_from_cached_state_while_the_network_share_is_unavailable(&mut forest);
     forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones(&mut forest);
     dead_quorum_witness_is_removed_from_the_meta_group_even_if_no_server_knows_its_name(&mut forest);
-    forest.stop();
+    open_forest_survives_a_duplicate_and_a_lost_key(&forest);
 }
 
 fn joining_nodes_delay_their_nats_servers_while_the_clusters_first_node_is_stopped(forest: &mut TestForest) {

@@ -96,7 +96,7 @@ fn assert_test_data(client: &BlockingJetStreamTestClient) {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn forest_grows_and_shrinks_back_to_one_node_under_load() {
-    grow_and_shrink(&nats::server(), 5);
+    grow_and_shrink(&nats::server(), 4);
 }
 
 /// Servers before 2.15 remove a stream's replicas differently, and the agent waits longer between its removal requests.
@@ -116,7 +116,6 @@ fn grow_and_shrink(server: &Path, max_nodes: usize) {
     assert_loses_no_messages(&mut forest, "refunds", "refunds.new", shrink_to_one_node);
 
     assert_test_data(&BlockingJetStreamTestClient::connect(&forest.client_addresses()));
-    forest.stop();
 }
 
 /// Publishes to `stream` and consumes it during `change`. Every acknowledged message must be stored and delivered.

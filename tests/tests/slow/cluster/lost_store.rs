@@ -72,7 +72,6 @@ fn node_that_lost_its_jetstream_store_rejoins_only_after_the_operator_accepts_an
         |health| health["status"] == "pass",
     );
     forest.wait_until_healthy();
-    forest.stop();
 }
 
 #[test]

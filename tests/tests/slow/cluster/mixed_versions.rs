@@ -49,5 +49,4 @@ fn meta_leader_on_an_older_nats_version_steps_down_when_a_newer_server_restarts(
     assert!(restarted.status.success(), "{restarted:?}");
     assert_ne!(forest.meta_leader(), "grove-node-1", "{restarted:?}");
     forest.wait_until_healthy();
-    forest.stop();
 }

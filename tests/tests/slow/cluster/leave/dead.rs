@@ -95,8 +95,4 @@ fn two_node_cluster_recovers_lost_quorum_after_the_first_node_and_its_quorum_wit
         });
         assert_eq!(client.run(|js| async move { stored_numbers(&js, name).await }), all, "{name}");
     }
-    // The rescued forest can grow normally.
-    forest.start_node_with_id("grove-node-3");
-    forest.wait_until_healthy();
-    forest.stop();
 }

@@ -70,5 +70,4 @@ fn nodes_rejoin_the_cluster_after_leaving_gracefully_and_after_being_removed_as_
     }
     forest.wait_until_healthy();
     assert_eq!(message_count(&forest.nodes[2], "orders"), 1);
-    forest.stop();
 }

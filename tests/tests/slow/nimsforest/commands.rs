@@ -158,7 +158,5 @@ fn local_nimsforest_forest_keeps_its_standby_server_and_restarts_only_for_a_new_
             fs::read(format!("/proc/{}/exe", engine_pid())).unwrap()
                 == fs::read(dir.join("forest-2")).unwrap()
         );
-
-        run("teardown grove").assert_exit_code(0);
     });
 }

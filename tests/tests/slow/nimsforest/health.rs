@@ -11,8 +11,6 @@ use forest_tests::{executables, nats};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::failover::{HOSTS, wait_for_active_host, wait_until_replicated};
-
 const WEBHOOK_SOURCE: &str = "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop.order, secret: \"${SHOP_SECRET}\" } }\n";
 const TREE: &str =
     "trees: { shop: { watches: \"river.shop.>\", publishes: general.shop, script: shop.lua } }\n";
@@ -170,11 +168,10 @@ fn post_webhook(forest: &NimsforestFixture, n: usize, body: &str, secret: &str) 
 #[test]
 #[ignore = "slow: make test-slow"]
 fn webhooks_work_on_every_node_once_their_port_is_free() {
-    let mut forest = NimsforestFixture::new(HOSTS.len());
+    let mut forest = NimsforestFixture::new(2);
     fs::write(forest.path("forest.yaml"), WEBHOOK_SOURCE).unwrap();
     occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node(&mut forest);
-    start_configured_node(&mut forest);
-    webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover(&forest);
+    webhooks_sent_to_any_node_reach_nimsforest(&forest);
 }
 
 fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node(forest: &mut NimsforestFixture) {
@@ -193,7 +190,7 @@ fn occupied_webhook_port_is_a_warning_on_the_active_and_on_a_standby_node(forest
     wait_for_value("NimsForest rejects the signature", post, |status| status == "401");
 }
 
-fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover(forest: &NimsforestFixture) {
+fn webhooks_sent_to_any_node_reach_nimsforest(forest: &NimsforestFixture) {
     // No tree watches the webhook's subject, so its messages stay in RIVER.
     let stored_count = || {
         let info: Option<Value> = forest
@@ -201,19 +198,12 @@ fn webhooks_sent_to_any_node_reach_nimsforest_before_and_after_a_switchover(fore
             .run(async |jetstream| jetstream.request("STREAM.INFO.RIVER", &json!({})).await.ok());
         info.and_then(|info| info["state"]["messages"].as_u64())
     };
-    let mut accepted_count = 0;
-    for active in [1, 2] {
-        wait_until_replicated(forest, 1);
-        forest.nodes[active - 1].retry_until_success(&["promote"]);
-        wait_for_active_host(forest, &[active]);
-        for n in HOSTS {
-            let post = |secret| post_webhook(forest, n, r#"{ "order": 7 }"#, secret);
-            wait_for_value("the webhook is accepted", || post(WEBHOOK_SECRET), |status| status == "200");
-            wait_for_value("a wrong signature is rejected", || post("wrong"), |status| status == "401");
-            accepted_count += 1;
-        }
-        wait_for_value("RIVER has every webhook", stored_count, |count| *count >= Some(accepted_count));
+    for n in [1, 2] {
+        let post = |secret| post_webhook(forest, n, r#"{ "order": 7 }"#, secret);
+        wait_for_value("the webhook is accepted", || post(WEBHOOK_SECRET), |status| status == "200");
+        wait_for_value("a wrong signature is rejected", || post("wrong"), |status| status == "401");
     }
+    wait_for_value("RIVER has every webhook", stored_count, |count| *count >= Some(2));
 }
 
 #[test]

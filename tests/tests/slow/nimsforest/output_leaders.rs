@@ -1,4 +1,5 @@
 //! The leaders of the streams that NimsForest writes to are kept on its node, and change only while it is idle.
+//! The same forest also hosts the three-node restarts of `payments`.
 
 use forest_agent::testing::nimsforest::{HUMUS, SOIL};
 use forest_tests::client::BlockingJetStreamTestClient;
@@ -8,6 +9,7 @@ use serde_json::json;
 use super::failover::{
     other_hosts, run_ok, start_publisher, start_three_nodes, wait_for_more_acks, wait_until_leading,
 };
+use super::payments::every_payment_becomes_a_task_through_restarts_in_a_forest_of_three;
 
 #[test]
 #[ignore = "slow: make test-slow"]
@@ -16,6 +18,7 @@ fn leaders_of_the_output_streams_follow_nimsforest() {
     let active = start_three_nodes(&mut forest, NimsforestFixture::start_node);
 
     leaders_return_after_an_election_and_waiting_payments_are_delivered(&forest, active);
+    every_payment_becomes_a_task_through_restarts_in_a_forest_of_three(&forest);
     fourth_node_gets_their_replicas_when_it_takes_over(&mut forest);
 }
 
@@ -38,6 +41,7 @@ fn leaders_return_after_an_election_and_waiting_payments_are_delivered(
 }
 
 fn fourth_node_gets_their_replicas_when_it_takes_over(forest: &mut NimsforestFixture) {
+    forest.wait_until_healthy(3);
     let active = 4;
     forest.start_node();
     forest.wait_until_healthy(4);

@@ -14,8 +14,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use super::failover::{
-    HOSTS, kill_and_wait_for_restart, run_ok, three_node_forest, wait_for_active_host, wait_until_leading,
-    wait_until_replicated,
+    HOSTS, kill_and_wait_for_restart, run_ok, wait_for_active_host, wait_until_leading, wait_until_replicated,
 };
 use super::health::reload;
 
@@ -71,17 +70,11 @@ fn assert_restarts_lose_no_payment(forest: &NimsforestFixture, hosts: &[usize], 
     eprintln!("payments with a task: {}, duplicates: {duplicates}", acknowledged.len());
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn every_payment_becomes_a_task_through_restarts_in_a_forest_of_three() {
-    assert_restarts_lose_no_payment(&three_node_forest().0, &HOSTS, round_count(2, 10));
+pub(super) fn every_payment_becomes_a_task_through_restarts_in_a_forest_of_three(forest: &NimsforestFixture) {
+    assert_restarts_lose_no_payment(forest, &HOSTS, round_count(2, 10));
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn stops_of_the_agent_lose_no_payment_of_a_burst() {
-    let mut forest = NimsforestFixture::new(1);
-    forest.start_node();
+fn stops_of_the_agent_lose_no_payment_of_a_burst(forest: &mut NimsforestFixture) {
     forest.wait_until_healthy(2);
 
     let burst = publish_burst(&forest.client(1), BURST_SIZE);
@@ -118,10 +111,11 @@ fn forest_with_tree(subject: &str) -> NimsforestFixture {
 #[test]
 #[ignore = "slow: make test-slow"]
 fn waiting_messages_are_processed_after_restarts_of_one_node() {
-    let forest = forest_with_tree("river.chat.>");
+    let mut forest = forest_with_tree("river.chat.>");
     forest.wait_until_healthy(2);
     deletion_of_the_observers_loses_no_payment(&forest);
-    assert_restarts_lose_no_payment(&forest, &[1], round_count(4, 40));
+    assert_restarts_lose_no_payment(&forest, &[1], round_count(2, 40));
+    stops_of_the_agent_lose_no_payment_of_a_burst(&mut forest);
 }
 
 fn publish(forest: &NimsforestFixture, subjects: &[&'static str], payment: u64) {

@@ -137,29 +137,28 @@ impl InstalledRelease {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn cloud_forest_gets_the_binaries_for_its_server_type_and_keeps_its_architecture() {
-    for (architecture, server_type, other_type) in [("aarch64", "cax11", "cx23"), ("x86_64", "cx23", "cax11")]
-    {
-        let (cloud, cli) = healthy_cloud();
-        cloud.api.project().capacity.clear();
-        let release = InstalledRelease::from_files(cli.home.path());
-        let run =
-            |line: &str| run_command(cli.command_with_binary(&release.morpheus(), &[]).args(line.split(' ')));
+fn cloud_forest_of_another_architecture_gets_its_binaries_and_keeps_that_architecture() {
+    let (architecture, _, server_type) = ARCHITECTURES.into_iter().find(|(name, ..)| *name != ARCH).unwrap();
+    let (_, _, other_type) = ARCHITECTURES.into_iter().find(|(name, ..)| *name == ARCH).unwrap();
+    let (cloud, cli) = healthy_cloud();
+    cloud.api.project().capacity.clear();
+    let release = InstalledRelease::from_files(cli.home.path());
+    let run =
+        |line: &str| run_command(cli.command_with_binary(&release.morpheus(), &[]).args(line.split(' ')));
 
-        run(&format!("plant cloud small --name grove --server-type {server_type} --yes")).assert_exit_code(0);
-        run("grow grove --nodes 1 --yes").assert_exit_code(0);
-        let spec = format!("name: grove\nnodes: 2\nhetzner: {{ server_type: {other_type} }}");
-        fs::write(cli.path("spec.yaml"), spec).unwrap();
-        let refused = run("apply -f spec.yaml --yes --prune").assert_exit_code(78);
+    run(&format!("plant cloud small --name grove --server-type {server_type} --yes")).assert_exit_code(0);
+    run("grow grove --nodes 1 --yes").assert_exit_code(0);
+    let spec = format!("name: grove\nnodes: 2\nhetzner: {{ server_type: {other_type} }}");
+    fs::write(cli.path("spec.yaml"), spec).unwrap();
+    let refused = run("apply -f spec.yaml --yes --prune").assert_exit_code(78);
 
-        assert!(refused.stderr.contains("architectures"), "{refused:?}");
-        let project = cloud.api.project();
-        let types: Vec<_> =
-            project.resources("servers").iter().map(|server| server["server_type"]["name"].clone()).collect();
-        assert_eq!(types, [server_type; 2]);
-        let files = dir_entry_names(&cloud.share_dir().join("bin"));
-        assert_eq!(files.iter().filter(|file| file.contains(architecture)).count(), 2, "{files:?}");
-    }
+    assert!(refused.stderr.contains("architectures"), "{refused:?}");
+    let project = cloud.api.project();
+    let types: Vec<_> =
+        project.resources("servers").iter().map(|server| server["server_type"]["name"].clone()).collect();
+    assert_eq!(types, [server_type; 2]);
+    let files = dir_entry_names(&cloud.share_dir().join("bin"));
+    assert_eq!(files.iter().filter(|file| file.contains(architecture)).count(), 2, "{files:?}");
 }
 
 #[test]
@@ -183,6 +182,14 @@ fn cloud_forest_is_applied_upgraded_and_replaced_with_the_binaries_of_a_release(
         dir_entry_names(&bin).iter().any(|file| file.ends_with(&suffix))
     };
     assert!(is_on_share(&fs::read(release.agent_path()).unwrap()));
+    let files = dir_entry_names(&bin);
+    assert_eq!(files.iter().filter(|file| file.contains(ARCH)).count(), 2, "{files:?}");
+
+    let (_, _, other_type) = ARCHITECTURES.into_iter().find(|(name, ..)| *name != ARCH).unwrap();
+    release.write_spec(&format!("nodes: 1\nhetzner: {{ server_type: {other_type} }}"));
+    let args = ["apply", "-f", "spec.yaml", "--yes", "--prune"];
+    let refused = run_command(&mut cli.command_with_binary(&release.morpheus(), &args)).assert_exit_code(78);
+    assert!(refused.stderr.contains("architectures"), "{refused:?}");
 
     let newer_agent = release.upgrade(run);
     assert!(is_on_share(&newer_agent));

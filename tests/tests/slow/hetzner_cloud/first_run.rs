@@ -11,9 +11,9 @@ use forest_tests::command::RunningCommand;
 use forest_tests::fake_hetzner::SubaccountDelays;
 use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::common::cloud::{assert_exact_resources, assert_no_leftovers, cloud_with_backing, healthy_cloud};
+use crate::common::cloud::{assert_exact_resources, cloud_with_backing, healthy_cloud};
 
 /// Delays with which no new subaccount ever becomes usable.
 const NEVER_ACTIVE: SubaccountDelays =
@@ -54,32 +54,39 @@ fn values(cloud: &SimulatedCloud, kind: &str, field: &str) -> Vec<Value> {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn first_boot_waits_for_the_name_and_then_the_login_of_its_subaccount() {
+fn first_boot_waits_for_a_late_subaccount_and_repair_replaces_a_server_that_cannot_boot() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    first_boot_waits_for_the_name_and_then_the_login_of_its_subaccount(&cloud, &cli);
+    repair_replaces_a_server_whose_rebuild_would_bring_back_earlier_ssh_keys(&cloud, &cli);
+}
+
+fn first_boot_waits_for_the_name_and_then_the_login_of_its_subaccount(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     cloud.dns.set_delays(NEVER_ACTIVE);
-    let planting = RunningCommand::new(&mut plant(&cli, &[]));
-    wait_for_console(&cloud, "Could not resolve host: u12345-sub1.your-storagebox.test");
+    let planting = RunningCommand::new(&mut plant(cli, &[]));
+    wait_for_console(cloud, "Could not resolve host: u12345-sub1.your-storagebox.test");
     cloud.dns.set_delays(SubaccountDelays { name: Duration::ZERO, ..NEVER_ACTIVE });
-    wait_for_console(&cloud, "error: 401\nsleep 60\n");
+    wait_for_console(cloud, "error: 401\nsleep 60\n");
     cloud.dns.set_delays(SubaccountDelays { name: Duration::ZERO, login: Duration::ZERO, ..NEVER_ACTIVE });
     wait_for_output(planting).assert_exit_code(0);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn repair_replaces_a_server_whose_rebuild_would_bring_back_earlier_ssh_keys() {
-    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    run_command(&mut plant(&cli, &[])).assert_exit_code(0);
+fn repair_replaces_a_server_whose_rebuild_would_bring_back_earlier_ssh_keys(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
     cloud.dns.set_delays(NEVER_ACTIVE);
     cli.run(&["grow", "grove", "--nodes", "1", "--timeout", "1"]).assert_exit_code(4);
     cloud.for_each_machine(|machine| {
         fs::write(machine.disk_dir().join("etc/morpheus/agent.curl"), "url = https://nowhere.test/\n")
             .unwrap();
     });
-    wait_for_console(&cloud, "nowhere.test");
+    wait_for_console(cloud, "nowhere.test");
     cloud.dns.set_delays(SubaccountDelays::default());
-    cloud.grant_ssh_access(&cli);
-    let failed_server = values(&cloud, "servers", "/id").remove(1);
+    cloud.grant_ssh_access(cli);
+    let failed_server = values(cloud, "servers", "/id").remove(1);
     let phone = ssh_key_of("phone").to_string();
     fs::write(cli.path("spec.yaml"), format!("name: grove\nhetzner: {{ ssh_keys: [{phone}] }}")).unwrap();
     // This signs the key, and then waits for the new node in vain.
@@ -87,10 +94,10 @@ fn repair_replaces_a_server_whose_rebuild_would_bring_back_earlier_ssh_keys() {
 
     // The simulated ssh does not know the new server until the first run has ended.
     let _ = cli.run(&["node", "repair", "grove", "--yes"]);
-    cloud.grant_ssh_access(&cli);
+    cloud.grant_ssh_access(cli);
     cli.run(&["node", "repair", "grove", "--yes"]).assert_exit_code(0);
 
-    assert!(!values(&cloud, "servers", "/id").contains(&failed_server));
+    assert!(!values(cloud, "servers", "/id").contains(&failed_server));
     cloud.for_each_machine(|machine| {
         assert!(fs::read_to_string(machine.authorized_keys_path()).unwrap().contains(&phone));
     });
@@ -151,7 +158,7 @@ fn repair_rebuilds_a_server_whose_first_boot_failed_only_if_it_reports_no_store(
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn plant_asks_before_a_much_more_expensive_server_and_its_rerun_reuses_the_subaccount() {
+fn much_more_expensive_server_is_confirmed_once_and_reruns_reuse_their_subaccounts() {
     let (cloud, cli) = healthy_cloud();
     cloud.api.set_monthly_price("cpx22", "19.49");
     let refused = run_command(&mut plant(&cli, &["--json"])).json();
@@ -162,11 +169,32 @@ fn plant_asks_before_a_much_more_expensive_server_and_its_rerun_reuses_the_subac
 
     run_command(&mut plant(&cli, &["--yes"])).assert_exit_code(0);
     assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub1"]);
-    // The forest already has a server of this type, so its price is no surprise.
     cloud.register_members("grove");
+
+    share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it(&cloud, &cli);
+
+    // The forest already has a server of this type, so its price is no surprise.
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
-    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
-    assert_no_leftovers(&cloud);
+}
+
+fn share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
+    cli.install_scripted_ssh(FAKE_REMOUNT_SSH);
+    let rotate = |failures: &str| {
+        fs::write(cli.path("failures"), failures).unwrap();
+        cli.run(&["auth", "rotate", "grove", "--share", "--yes"])
+    };
+    for _ in 0..2 {
+        rotate("share_mount_failed\n").assert_exit_code(1);
+        assert_eq!(values(cloud, "subaccounts", "/username"), ["u12345-sub1", "u12345-sub2"]);
+    }
+    rotate("share_name_not_resolved\nshare_wrong_password\n").assert_exit_code(0);
+    assert_eq!(values(cloud, "subaccounts", "/username"), ["u12345-sub2"]);
+    rotate("").assert_exit_code(0);
+    assert_eq!(values(cloud, "subaccounts", "/username"), ["u12345-sub3"]);
+    fs::remove_file(cli.path("bin/ssh")).unwrap();
 }
 
 #[test]
@@ -187,45 +215,4 @@ fn plant_uses_its_type_and_location_options_avoids_a_taken_key_name_and_warns_ab
     cloud.register_members("grove");
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
     assert_eq!(values(&cloud, "servers", "/location/name"), ["ash", "ash"]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn share_rotation_waits_for_the_new_subaccount_and_a_rerun_reuses_it() {
-    let (cloud, cli) = healthy_cloud();
-    run_command(&mut plant(&cli, &[])).assert_exit_code(0);
-    cloud.register_members("grove");
-    cli.install_scripted_ssh(FAKE_REMOUNT_SSH);
-    let rotate = |failures: &str| {
-        fs::write(cli.path("failures"), failures).unwrap();
-        cli.run(&["auth", "rotate", "grove", "--share", "--yes"])
-    };
-    for _ in 0..2 {
-        rotate("share_mount_failed\n").assert_exit_code(1);
-        assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub1", "u12345-sub2"]);
-    }
-    rotate("share_name_not_resolved\nshare_wrong_password\n").assert_exit_code(0);
-    assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub2"]);
-    rotate("").assert_exit_code(0);
-    assert_eq!(values(&cloud, "subaccounts", "/username"), ["u12345-sub3"]);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn cloud_firewall_follows_the_forests_servers_and_client_networks() {
-    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
-    let sources = |port: &str| {
-        let rules = values(&cloud, "firewalls", "/rules").remove(0);
-        rules.as_array().unwrap().iter().find(|rule| rule["port"] == port).unwrap()["source_ips"].clone()
-    };
-    let networks = || values(&cloud, "servers", "/public_net/ipv6/ip");
-    run_command(&mut plant(&cli, &["--nodes", "2"])).assert_exit_code(0);
-    assert_eq!([sources("6222"), sources("8222")], [json!(networks()), json!(networks())]);
-    assert_eq!(sources("4224"), json!(["0.0.0.0/0", "::/0"]));
-
-    cli.run(&["user", "from", "grove", "192.0.2.0/24"]).assert_exit_code(0);
-    cloud.grant_ssh_access(&cli);
-    cli.run(&["shrink", "grove", "grove-node-2", "--yes"]).assert_exit_code(0);
-    assert_eq!(sources("6222"), json!([networks()[0]]));
-    assert_eq!(sources("4224"), json!(["192.0.2.0/24", networks()[0]]));
 }

@@ -5,12 +5,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use forest_tests::cloud::cli_host::run_command;
-use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
+use forest_tests::cloud::{OperatorMachineFixture, SimulatedCloud};
 use forest_tests::executables::write_script;
-use forest_tests::nats;
 use serde_json::Value;
-
-use crate::common::cloud::cloud_with_backing;
 
 const SSH_THROUGH_PROXY: &str = r#"#!/bin/sh
 exec /usr/bin/ssh -F /dev/null -i "$HOME/.ssh/id_ed25519" -o "ProxyCommand=$HOME/sshd-%h" "$@"
@@ -18,7 +15,7 @@ exec /usr/bin/ssh -F /dev/null -i "$HOME/.ssh/id_ed25519" -o "ProxyCommand=$HOME
 
 /// Lets the real ssh reach an sshd on each machine. Each connection adds the machine's name to the file `logins`.
 fn install_real_ssh(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
-    fs::create_dir(cli.path("bin")).unwrap();
+    fs::create_dir_all(cli.path("bin")).unwrap();
     write_script(&cli.path("bin/ssh"), SSH_THROUGH_PROXY);
 
     let servers = cloud.api.project().resources("servers");
@@ -47,20 +44,24 @@ fn install_real_ssh(cloud: &SimulatedCloud, cli: &OperatorMachineFixture) {
     });
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn command_logs_in_to_each_cloud_server_once() {
-    let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+/// Gives the operator a key that the real ssh can use. This must precede the plant.
+pub(super) fn generate_ssh_key(cli: &OperatorMachineFixture) {
     let mut keygen = Command::new("ssh-keygen");
     keygen.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(cli.path(".ssh/id_ed25519"));
     run_command(&mut keygen).assert_exit_code(0);
-    run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
-    install_real_ssh(&cloud, &cli);
+}
+
+/// Restarts the two-node forest `grove`.
+pub(super) fn command_logs_in_to_each_cloud_server_once(
+    cloud: &SimulatedCloud,
+    cli: &OperatorMachineFixture,
+) {
+    install_real_ssh(cloud, cli);
 
     cli.run(&["node", "restart", "grove", "--yes"]).assert_exit_code(0);
 
     let logins = fs::read_to_string(cli.path("logins")).unwrap();
     let mut logins: Vec<&str> = logins.lines().collect();
     logins.sort_unstable();
-    assert_eq!(logins, ["grove-node-1", "grove-node-2", "grove-node-3"]);
+    assert_eq!(logins, ["grove-node-1", "grove-node-2"]);
 }

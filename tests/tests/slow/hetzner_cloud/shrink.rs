@@ -1,5 +1,5 @@
 //! Shrinking a cloud forest: morpheus runs `leave` on each node over SSH, which enters the node's namespaces, and then
-//! deletes its server.
+//! deletes its server. The cloud firewall follows.
 
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CloudServerSimulationMode, OperatorMachineFixture, SimulatedCloud};
@@ -11,6 +11,8 @@ use serde_json::{Value, json};
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, healthy_cloud, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
+
+const CLIENT_NETWORK: &str = "192.0.2.0/24";
 
 /// Plants three real nodes and waits until they form one cluster.
 fn plant_three_nodes() -> (SimulatedCloud, OperatorMachineFixture) {
@@ -57,10 +59,35 @@ fn registry_http_status(
     cli.http_status(&url, &format!("{}:{}", account.username, account.password))
 }
 
+/// Asserts that the cloud firewall opens `port` to exactly the forest's servers and the `other_networks`.
+#[track_caller]
+fn assert_open_to_servers(cloud: &SimulatedCloud, port: &str, other_networks: &[&str]) {
+    let servers = cloud.api.project().resources("servers");
+    let networks = servers.iter().map(|server| server["public_net"]["ipv6"]["ip"].as_str().unwrap());
+    let mut expected: Vec<&str> = networks.collect();
+    expected.extend_from_slice(other_networks);
+    expected.sort_unstable();
+    assert_eq!(firewall_sources(cloud, port), expected, "{port}");
+}
+
+/// Returns the sorted networks to which the cloud firewall opens `port`.
+fn firewall_sources(cloud: &SimulatedCloud, port: &str) -> Vec<String> {
+    let firewall = cloud.api.project().resources("firewalls").remove(0);
+    let rule = firewall["rules"].as_array().unwrap().iter().find(|rule| rule["port"] == port).unwrap();
+    let mut sources: Vec<String> = serde_json::from_value(rule["source_ips"].clone()).unwrap();
+    sources.sort_unstable();
+    sources
+}
+
 #[test]
 #[ignore = "slow: make test-slow"]
 fn removed_nodes_lose_their_servers_and_storage_box_accounts_unless_they_are_protected() {
     let (cloud, cli) = plant_three_nodes();
+    assert_open_to_servers(&cloud, "6222", &[]);
+    assert_open_to_servers(&cloud, "8222", &[]);
+    assert_eq!(firewall_sources(&cloud, "4224"), ["0.0.0.0/0", "::/0"]);
+    cli.run(&["user", "from", "grove", CLIENT_NETWORK]).assert_exit_code(0);
+
     delete_protection_refuses_a_teardown_a_shrink_and_a_replacement_before_the_first_change(&cloud, &cli);
     shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_account(&cloud, &cli);
     shrink_command_removes_a_dead_cloud_node_only_with_force(&cloud, &cli);
@@ -100,6 +127,8 @@ fn shrink_removes_the_node_deletes_its_cloud_server_and_revokes_its_storage_box_
         (vec!["grove-node-1"], &json!("removed"))
     );
     assert_members(cloud, cli, &["grove-node-2", "grove-node-3"]);
+    assert_open_to_servers(cloud, "6222", &[]);
+    assert_open_to_servers(cloud, "4224", &[CLIENT_NETWORK]);
     assert_eq!(
         registry_http_status(cloud, cli, &account),
         "401",

@@ -8,6 +8,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, signed};
 use serde_json::Value;
 
+use super::logins::{command_logs_in_to_each_cloud_server_once, generate_ssh_key};
 use crate::common::cloud::{cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
 
@@ -57,11 +58,13 @@ fn assert_share_has_only_current_binaries(cloud: &SimulatedCloud) {
 #[ignore = "slow: make test-slow"]
 fn upgrade_distributes_only_the_binaries_that_every_node_accepts() {
     let (cloud, cli) = cloud_with_backing(CloudServerSimulationMode::Machine);
+    generate_ssh_key(&cli);
     run_command(&mut cli.plant_command(&nats::previous(), &["--nodes", "2", "--name", "grove"]))
         .assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     agent_binary_refused_during_an_upgrade_is_not_signed(&cloud, &cli);
     upgrade_installs_a_new_agent_and_engine_on_every_node_and_resumes_after_a_kill(&cloud, &cli);
+    command_logs_in_to_each_cloud_server_once(&cloud, &cli);
 }
 
 fn upgrade_installs_a_new_agent_and_engine_on_every_node_and_resumes_after_a_kill(

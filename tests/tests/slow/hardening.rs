@@ -16,7 +16,7 @@ use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-use crate::common::ssh::{machines_with_share, plant_command, remove_inventory, run_morpheus, run_plant};
+use crate::common::ssh::{machines_with_share, plant_command, run_morpheus};
 
 /// Starts a healthy node with a one-replica stream `orders` that holds one message.
 fn node_with_stream() -> (Node, BlockingJetStreamTestClient) {
@@ -152,23 +152,4 @@ fn machines_keep_their_data_but_no_credentials_after_shrink_and_teardown() {
     assert_eq!(files_with(1, &secrets), [""; 0]);
     assert_eq!(files_with(1, &[key.expose()]), [""; 0]);
     assert!(machines.disk_path(1, "var-lib/nimsforest/jetstream/jetstream").exists());
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn forced_removal_names_a_machine_that_keeps_credentials_because_it_is_not_in_the_inventory() {
-    let machines = machines_with_share(2);
-    let _ = run_plant(&machines, "plant ssh root@m1 root@m2 --name grove --yes").assert_exit_code(0);
-    let _ = machines.run(2, "forest-agent leave").assert_exit_code(0);
-    remove_inventory(&machines, "grove");
-
-    for (n, command) in [(2, "shrink grove grove-node-2"), (1, "teardown grove")] {
-        let stderr = run_morpheus(&machines, &format!("{command} --force --yes")).assert_exit_code(0).stderr;
-        assert!(
-            stderr
-                .lines()
-                .any(|line| line.contains(&format!("grove-node-{n}")) && line.contains("credentials")),
-            "{stderr}"
-        );
-    }
 }

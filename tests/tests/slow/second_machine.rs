@@ -14,7 +14,8 @@ use forest_tests::{nats, signed};
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing};
 use crate::common::ssh::{
-    assert_uninstalled, dir_entry_names, machines_with_share, morpheus_command, run_morpheus, run_plant,
+    assert_uninstalled, dir_entry_names, machines_with_share, morpheus_command, read_registry, run_morpheus,
+    run_plant,
 };
 
 /// Selects the code paths of Android, which always sets `TMPDIR`.
@@ -115,6 +116,7 @@ fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys
     run_every_command(&home, new_machines, |line| run_morpheus(&machines, line));
 
     machines.kill(3);
+    doctor_advises_replacing_the_dead_third_node(&machines);
     for line in [
         "logs grove grove-node-2",
         "auth revoke grove grove-node-3 --yes",
@@ -126,6 +128,21 @@ fn every_command_works_on_an_ssh_forest_without_local_state_aliases_or_host_keys
     }
     assert_uninstalled(&machines, 4);
     assert!(!machines.disk_path(2, "usr-local-bin/forest-agent").exists());
+    let registry = read_registry(&machines);
+    let remains = |part: &str| registry[part].get("grove").is_some();
+    assert!(!remains("forests") && !remains("nodes"), "{registry:#}");
+    run_morpheus(&machines, "teardown grove --yes --json").assert_exit_code(3);
+}
+
+fn doctor_advises_replacing_the_dead_third_node(machines: &SimulatedSshMachines) {
+    // The advice waits for the node's peers to confirm that it is down.
+    wait_for_value(
+        "the node is known to be down",
+        || run_morpheus(machines, "doctor grove").assert_exit_code(4),
+        |doctor| doctor.stdout.contains("morpheus node replace grove grove-node-3 --machine USER@HOST"),
+    );
+    let repair = run_morpheus(machines, "node repair grove --yes --timeout 5s").assert_exit_code(4);
+    assert!(repair.stderr.ends_with("next: run `morpheus doctor grove`\n"), "{repair:?}");
 }
 
 #[test]

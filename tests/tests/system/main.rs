@@ -21,7 +21,6 @@ mod privilege;
 mod s3;
 mod share;
 mod share_outage;
-mod ssh_forest;
 mod uninstall;
 mod volume;
 mod webdav;

@@ -1,10 +1,10 @@
-//! Users other than root, login shells that print, and machines on which nothing can be installed.
+//! Users other than root, login shells that print, and machines on which nothing can be installed or removed.
 
 use std::fmt::Write as _;
 use std::fs;
 
-use forest_tests::cloud::cli_host::stripped_agent_binary;
-use forest_tests::executables::write_script;
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::executables::{development_binary, write_script};
 use forest_tests::nats;
 use forest_tests::ssh::{SimulatedSshMachines, generate_key};
 use forest_tests::wait::wait_until;
@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use super::{assert_one_login_each, read_agent_yaml};
 use crate::common::ssh::{
-    assert_uninstalled, dir_entry_names, machines_with_share, read_registry, retry_until_success,
-    run_morpheus, run_plant,
+    assert_uninstalled, dir_entry_names, machines_with_share, morpheus_command, read_registry,
+    remove_inventory, retry_until_success, run_morpheus, run_plant,
 };
 
 /// SSH options, each of which keeps a plain `ssh HOST COMMAND` from being a clean pipe.
@@ -152,6 +152,8 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     let refusal = |machine: &str| {
         run_plant(&machines, &format!("plant ssh {machine} --name grove")).assert_exit_code(1).stderr
     };
+    unoptimized_agent_is_pointed_out(&machines);
+    unsafe_data_directories_are_refused(&machines);
     remedies_for_sudo_lead_to_a_plan(&machines);
     remedy_for_too_many_keys_leads_to_a_plan(&machines);
 
@@ -204,4 +206,50 @@ fn unusable_machine_is_refused_with_the_cause_and_a_dry_run_changes_nothing() {
     };
     let planned = plan["machines"][0]["agent_yaml"].as_str().unwrap();
     assert_eq!(without_counter(planned), without_counter(&read_agent_yaml(&machines, 2)));
+
+    retry_until_success(&machines, "status grove");
+    forced_removal_names_a_machine_that_keeps_credentials_because_it_is_not_in_the_inventory(&machines);
+}
+
+fn unoptimized_agent_is_pointed_out(machines: &SimulatedSshMachines) {
+    let mut dry_run = morpheus_command(machines, "plant ssh root@m1 --name grove --dry-run");
+    dry_run.arg("--agent-binary").arg(development_binary("forest-agent"));
+    dry_run.arg("--engine-binary").arg(nats::oldest_supported());
+    let plan = run_command(&mut dry_run).assert_exit_code(0);
+    assert!(plan.stderr.contains("is an unoptimized build"), "{plan:?}");
+}
+
+fn unsafe_data_directories_are_refused(machines: &SimulatedSshMachines) {
+    const SHARED: &str = "/opt/data";
+    // Unlike a real one, the simulated /var/lib starts empty.
+    machines.run(1, &format!("mkdir {SHARED} && touch {SHARED}/app.db /var/lib/other")).assert_exit_code(0);
+    let plan = |dir: &str| {
+        run_plant(machines, &format!("plant ssh root@m1,data_dir={dir} --name grove --dry-run --json"))
+    };
+
+    for dir in [SHARED, "/", "/var/lib", "/tmp/nats", "/dev/shm/nats"] {
+        let output = plan(dir);
+        assert_eq!(output.json()["error"]["reason"], "data_dir", "{dir}: {output:?}");
+    }
+
+    assert!(plan(SHARED).stdout.contains(&format!("data_dir={SHARED}/nats")));
+    plan(&format!("{SHARED}/nats")).assert_exit_code(0);
+    machines.run(1, &format!("rm -r {SHARED} /var/lib/other")).assert_exit_code(0);
+}
+
+fn forced_removal_names_a_machine_that_keeps_credentials_because_it_is_not_in_the_inventory(
+    machines: &SimulatedSshMachines,
+) {
+    let _ = machines.run(2, "forest-agent leave").assert_exit_code(0);
+    remove_inventory(machines, "grove");
+
+    for (n, command) in [(2, "shrink grove grove-node-2"), (1, "teardown grove")] {
+        let stderr = run_morpheus(machines, &format!("{command} --force --yes")).assert_exit_code(0).stderr;
+        assert!(
+            stderr
+                .lines()
+                .any(|line| line.contains(&format!("grove-node-{n}")) && line.contains("credentials")),
+            "{stderr}"
+        );
+    }
 }

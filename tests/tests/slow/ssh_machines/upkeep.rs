@@ -39,9 +39,12 @@ fn wait_for_heartbeat(webhook: &WebhookReceiver) {
 }
 
 /// Silences `nodes` until `problem` is reported, and asserts that there is only one further message, at the recovery.
-fn assert_reported_once(nodes: &[usize], problem: &str, refusals: usize) {
-    let (machines, webhook) = plant();
-    webhook.state().refusals = refusals;
+fn assert_reported_once(
+    machines: &SimulatedSshMachines,
+    webhook: &WebhookReceiver,
+    nodes: &[usize],
+    problem: &str,
+) {
     let expected = ["firing", "resolved"].map(|status| format!("{status} {problem}"));
 
     nodes.iter().for_each(|n| machines.network.silence(n + 1).unwrap());
@@ -50,40 +53,46 @@ fn assert_reported_once(nodes: &[usize], problem: &str, refusals: usize) {
     println!("after {:.0?}: {:#}", silenced_at.elapsed(), webhook.state().messages[0]);
     let heartbeats = webhook.state().heartbeats;
     // The outage outlasts the heartbeat's interval, and the grace periods of all its consequences.
-    run_morpheus(&machines, "status grove --wait 60s").assert_exit_code(4);
+    run_morpheus(machines, "status grove --wait 60s").assert_exit_code(4);
     match problem {
         "quorum_lost" => assert_eq!(webhook.state().heartbeats, heartbeats),
-        _ => wait_for_heartbeat(&webhook),
+        _ => wait_for_heartbeat(webhook),
     }
 
     nodes.iter().for_each(|n| machines.network.reconnect(n + 1).unwrap());
-    run_morpheus(&machines, "status grove --wait").assert_exit_code(0);
+    run_morpheus(machines, "status grove --wait").assert_exit_code(0);
     wait_for_value(
         "the recovery is reported",
         || webhook.summary(),
         |messages| messages.contains(&expected[1]),
     );
-    wait_for_heartbeat(&webhook);
+    wait_for_heartbeat(webhook);
     assert_eq!(webhook.summary(), expected, "{:#?}", webhook.state().messages);
-    connect_to_node(&machines, nodes[0]).publish_numbered("kept.new", 1);
+    connect_to_node(machines, nodes[0]).publish_numbered("kept.new", 1);
 }
 
 #[test]
 #[ignore = "slow: make test-slow"]
 fn silent_sender_is_reported_once_without_the_share_although_the_webhook_fails_at_first() {
-    assert_reported_once(&[1], "node_down/grove-node-1", 1);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn two_silent_nodes_are_reported_once_without_a_meta_leader() {
-    assert_reported_once(&[1, 2], "quorum_lost", 0);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn broken_link_between_two_senders_is_no_dead_node_and_does_not_flap() {
     let (machines, webhook) = plant();
+    webhook.state().refusals = 1;
+    assert_reported_once(&machines, &webhook, &[1], "node_down/grove-node-1");
+}
+
+#[test]
+#[ignore = "slow: make test-slow"]
+fn two_silent_nodes_are_reported_once_without_a_meta_leader_and_a_broken_link_does_not_flap() {
+    let (machines, webhook) = plant();
+    assert_reported_once(&machines, &webhook, &[1, 2], "quorum_lost");
+
+    webhook.state().messages.clear();
+    broken_link_between_two_senders_is_no_dead_node_and_does_not_flap(&machines, &webhook);
+}
+
+fn broken_link_between_two_senders_is_no_dead_node_and_does_not_flap(
+    machines: &SimulatedSshMachines,
+    webhook: &WebhookReceiver,
+) {
     let rules = format!(
         "add table inet cut; add chain inet cut in {{ type filter hook input priority 0; }}; \
          add rule inet cut in ip6 saddr {} drop",
@@ -91,7 +100,7 @@ fn broken_link_between_two_senders_is_no_dead_node_and_does_not_flap() {
     );
     machines.network.run(2, &["nft", &rules]).unwrap();
     wait_for_value("the problem is reported", || webhook.summary(), |messages| !messages.is_empty());
-    run_morpheus(&machines, "status grove --wait 45s").assert_exit_code(4);
+    run_morpheus(machines, "status grove --wait 45s").assert_exit_code(4);
     let sent = webhook.summary();
     assert!(sent.iter().all(|text| text.starts_with("firing") && !text.contains("node_down")), "{sent:?}");
 
@@ -100,7 +109,7 @@ fn broken_link_between_two_senders_is_no_dead_node_and_does_not_flap() {
         sent.iter().all(|text| messages.contains(&text.replace("firing", "resolved")))
     };
     wait_for_value("the recovery is reported", || webhook.summary(), is_resolved);
-    connect_to_node(&machines, 1).publish_numbered("kept.new", 1);
+    connect_to_node(machines, 1).publish_numbered("kept.new", 1);
 }
 
 /// Waits until a machine has shut down for a reboot, and returns its number.

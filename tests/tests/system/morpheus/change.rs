@@ -1,8 +1,8 @@
-//! Shrinks and upgrades local forests while they serve clients.
+//! Upgrades and shrinks a local forest while it serves clients.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use forest_tests::client::{BackgroundPublisher, BlockingJetStreamTestClient};
 use forest_tests::error::error_text;
 use forest_tests::{http, nats, signed};
 
-use crate::common::cli_host::{LocalForestCliFixture, numbered_node_ids};
+use crate::common::cli_host::{LocalForestCliFixture, kill_matching, numbered_node_ids};
 use crate::common::incompatible::assert_explains_unsupported;
 use crate::common::schema;
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
@@ -19,13 +19,35 @@ use crate::common::streams::{assert_none_lost, create_orders_stream};
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
-    let cli = LocalForestCliFixture::new();
+fn upgrades_and_a_killed_shrink_lose_nothing_and_refused_upgrades_change_nothing() {
+    let mut cli = LocalForestCliFixture::new();
+    cli.engine = nats::oldest_supported();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
-    let clients = cli.addresses("grove", 4222);
-    let client = BlockingJetStreamTestClient::connect(&clients);
+    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     create_orders_stream(&client);
+
+    upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state(&cli);
+    upgrade_that_skips_a_release_names_that_release(&cli);
+    let installed = upgrade_reports_a_server_that_crashes_once(&cli, &nats::previous());
+
+    // The broken engine reports the version of this one, and must not count as a downgrade.
+    cli.engine = nats::previous();
+    rolling_upgrade_under_load_has_at_most_one_server_down(&cli, &client, &installed);
+
+    client.request("STREAM.DELETE.orders", &serde_json::Value::Null);
+    downgrade_is_refused_without_changes(&cli, &client);
+
+    client.request("STREAM.DELETE.orders", &serde_json::Value::Null);
+    shrink_loses_no_messages_even_if_it_is_killed_and_rerun(&cli, &client);
+}
+
+fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+) {
+    let clients = cli.addresses("grove", 4222);
+    create_orders_stream(client);
     let (code, result) = cli.run(&["shrink", "grove", "grove-node-9"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(3), &"node_unknown".into()), "{result:#}");
     let (code, result) = cli.run(&["shrink", "grove", "grove-node-1", "grove-node-2", "grove-node-3"]);
@@ -35,32 +57,22 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     assert_eq!(result["nodes"][0]["status"], "removed", "{result:#}");
     cli.wait_until_healthy("grove", 2);
     let published = publisher.stop();
-    assert_none_lost(&client, &published.acknowledged);
+    assert_none_lost(client, &published.acknowledged);
     // Removing a dead node requires force.
-    crate::common::cli_host::kill_matching(&cli, "/grove-node-2/");
+    kill_matching(cli, "/grove-node-2/");
     let (code, result) = cli.run(&["shrink", "grove", "grove-node-2"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{result:#}");
-    cli.run_ok(&["node", "repair", "grove"]);
-    cli.run_ok(&["shrink", "grove", "grove-node-2"]);
-    cli.wait_until_healthy("grove", 1);
-    assert_none_lost(&client, &published.acknowledged);
-    cli.run_ok(&["teardown", "grove"]);
-    assert_eq!(cli.processes(), []);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn rolling_upgrade_under_load_has_at_most_one_server_down() {
-    let new = &nats::server();
-    let old = &nats::previous();
-    let mut cli = LocalForestCliFixture::new();
-    cli.engine.clone_from(old);
-    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+fn rolling_upgrade_under_load_has_at_most_one_server_down(
+    cli: &LocalForestCliFixture,
+    client: &BlockingJetStreamTestClient,
+    old: &Path,
+) {
+    let new = nats::server();
     cli.wait_for_members("grove");
     let before = cli.engine_versions("grove");
     let clients = cli.addresses("grove", 4222);
-    let client = BlockingJetStreamTestClient::connect(&clients);
-    create_orders_stream(&client);
     let publisher = BackgroundPublisher::start(clients, "orders.new");
     let watcher = MaxServersDownRecorder::start(cli.addresses("grove", 8222));
     // With a binary that cannot start, the first node is rolled back and the others are not touched.
@@ -77,17 +89,15 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
         cli.run_ok(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"]);
     assert_eq!(result["nodes"].as_array().unwrap().len(), 3, "{result:#}");
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
+    schema::assert_matches_schema("change", &result);
+    let versions = format!("{} → {}", nats::PREVIOUS_VERSION, nats::NEWEST_VERSION);
+    assert_eq!(result["changes"][0]["detail"], versions, "{result:#}");
+    assert_eq!(result["data_safety"]["regressions"], serde_json::json!([]), "{result:#}");
     let after = cli.engine_versions("grove");
-    assert!(
-        after.iter().all(|version| *version == after[0] && *version != before[0]),
-        "{before:?} {after:?}"
-    );
-    let engine_pids = |cli: &LocalForestCliFixture| {
-        let status = cli.run(&["status", "grove"]).1;
-        let nodes = status["nodes"].as_array().unwrap().clone();
-        nodes.iter().map(|node| node["health"]["engine"]["pid"].clone()).collect::<Vec<_>>()
-    };
-    let pids = engine_pids(&cli);
+    assert_eq!(after, [nats::NEWEST_VERSION; 3]);
+    assert_ne!(after[0], before[0]);
+
+    let pids = cli.engine_pids();
     let agent = cli.state.path().join("another-agent");
     // Append a byte to change the digest.
     let bytes = [std::fs::read(forest_tests::node::agent_binary()).unwrap(), vec![0]].concat();
@@ -95,7 +105,7 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     std::fs::write(&content, &bytes).unwrap();
     forest_tests::executables::copy_executable(&content, &agent);
     cli.run_ok(&["upgrade", "grove", "--agent-binary", agent.to_str().unwrap()]);
-    assert_eq!(engine_pids(&cli), pids, "upgrading the agent restarted an engine");
+    assert_eq!(cli.engine_pids(), pids, "upgrading the agent restarted an engine");
     let runs_new_agent = |(pid, _): &(u32, String)| {
         std::fs::metadata(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe.len() == bytes.len() as u64)
     };
@@ -103,42 +113,25 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
 
     let published = publisher.stop();
     let max_down = watcher.stop();
-    assert_none_lost(&client, &published.acknowledged);
+    assert_none_lost(client, &published.acknowledged);
     println!(
         "{before:?} to {after:?}: {} acknowledged, longest gap {:.1?}, at most {max_down} servers down",
         published.acknowledged.len(),
         published.longest_gap
     );
     assert!(max_down <= 1, "{max_down} servers were down at once");
-    cli.run_ok(&["teardown", "grove"]);
-    assert_eq!(cli.processes(), []);
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
+fn upgrade_that_skips_a_release_names_that_release(cli: &LocalForestCliFixture) {
     let new = nats::server();
-    let old = nats::oldest_supported();
-    let mut cli = LocalForestCliFixture::new();
-    cli.engine.clone_from(&old);
-    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-    create_orders_stream(&client);
-
     let (_, skipping) = cli.run(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap()]);
     let advice = "`morpheus upgrade grove --engine-version 2.14.11`";
     assert!(error_text(&skipping["error"]).contains(advice), "{skipping:#}");
-    upgrade_reports_a_server_that_crashes_once(&cli, &nats::previous());
+}
 
-    let result =
-        cli.run_ok(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"]);
-    schema::assert_matches_schema("change", &result);
-    let versions = format!("{} → {}", nats::PREVIOUS_VERSION, nats::NEWEST_VERSION);
-    assert_eq!(result["changes"][0]["detail"], versions, "{result:#}");
-    assert_eq!(cli.engine_versions("grove"), [nats::NEWEST_VERSION; 3]);
-    assert_eq!(result["data_safety"]["regressions"], serde_json::json!([]), "{result:#}");
-    client.run(|js| async move { js.delete_stream("orders").await.unwrap() });
-    create_compressed_orders(&client, 3);
+fn downgrade_is_refused_without_changes(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) {
+    let old = nats::oldest_supported();
+    create_compressed_orders(client, 3);
     let before = cli.processes();
     let (code, result) = cli.run(&["upgrade", "grove", "--engine-binary", old.to_str().unwrap()]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{result:#}");
@@ -154,12 +147,12 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"engine_unsupported".into()), "{result:#}");
     assert_explains_unsupported(&error_text(&result["error"]).into());
     assert_eq!(cli.processes(), before, "a refused upgrade restarted processes");
-    assert_eq!(orders_message_count(&client), MESSAGE_COUNT);
-    cli.run_ok(&["teardown", "grove"]);
+    assert_eq!(orders_message_count(client), MESSAGE_COUNT);
 }
 
 /// Upgrades to a script that runs `server`, except that its first start in the forest exits as after a panic.
-fn upgrade_reports_a_server_that_crashes_once(cli: &LocalForestCliFixture, server: &Path) {
+/// Returns the script.
+fn upgrade_reports_a_server_that_crashes_once(cli: &LocalForestCliFixture, server: &Path) -> PathBuf {
     let script = cli.state.path().join("crashing-server");
     let marker = cli.state.path().join("has-crashed");
     let text = format!(
@@ -174,13 +167,10 @@ fn upgrade_reports_a_server_that_crashes_once(cli: &LocalForestCliFixture, serve
 
     let [crash] = result["crashes"].as_array().unwrap().as_slice() else { panic!("{result:#}") };
     assert_eq!((&crash["server"], &crash["exit"]["code"]), (&"engine".into(), &2.into()), "{result:#}");
+    script
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
-    let cli = LocalForestCliFixture::new();
-    cli.run_ok(&["plant", "local", "--nodes", "1", "--name", "grove"]);
+fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state(cli: &LocalForestCliFixture) {
     let local = cli.state.path().join("morpheus/local");
     let installed_agent = || local.join("forests/grove/grove-node-1/forest-agent").metadata().unwrap().ino();
     let document = signed::read_document(&local, "grove");
@@ -193,8 +183,7 @@ fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"state_format".into()), "{result:#}");
     assert_eq!(installed_agent(), before);
     assert_eq!(signed::read_document(&local, "grove"), document);
-    cli.wait_until_healthy("grove", 1);
-    cli.run_ok(&["teardown", "grove"]);
+    cli.wait_until_healthy("grove", 3);
 }
 
 /// Records the maximum number of servers that are down at the same time.

@@ -117,6 +117,13 @@ const HISTORIES: [&str; 2] = [
      IDLE: {retention: interest, consumer_limits: {inactive_threshold: 1m}}",
 ];
 
+/// A mirrored interest stream with one replica. The section `streams` is last, so that more can be appended.
+const MIRRORED_SPEC: &str = "name: grove
+nodes: 3
+streams:
+  COPY: {mirror: {name: EVENTS}}
+  EVENTS: {num_replicas: 1, retention: interest, consumers: {c: {}}}";
+
 /// A row of [`UPDATES`].
 struct Update {
     name: String,
@@ -285,52 +292,54 @@ fn update_of_each_field_has_the_effect_that_the_plan_states_even_after_a_restart
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn replica_counts_change_under_traffic_and_at_the_limit_of_an_account() {
+fn interest_streams_keep_their_messages_through_a_replacement_and_a_scale_up_under_traffic() {
     let cli = LocalForestCliFixture::new();
+    cli.apply_expecting("applied", MIRRORED_SPEC, &[]);
+    let connect = || BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
+    let before = connect().request("STREAM.INFO.EVENTS", &json!({}));
+
+    let moved = replace_under_traffic(&cli, before["cluster"]["leader"].as_str().unwrap());
+    let scaled = change_replica_counts_under_traffic_and_at_the_limit_of_an_account(&cli);
+    cli.run_ok(&["node", "restart", "grove"]);
+
+    let client = connect();
+    assert_eq!(client.request("STREAM.INFO.EVENTS", &json!({}))["config"], before["config"]);
+    assert!(messages(&client, "EVENTS") >= moved);
+    finish_one(&client, "EVENTS", "c");
+
+    cli.run_ok(&["stream", "verify", "grove"]);
+    assert_eq!(messages(&client, "SCALED"), scaled);
+    finish_one(&client, "SCALED", "c");
+}
+
+/// Replaces `node`, and returns the number of messages that `EVENTS` has acknowledged meanwhile.
+fn replace_under_traffic(cli: &LocalForestCliFixture, node: &str) -> u64 {
+    let publisher = BackgroundPublisher::start(cli.addresses("grove", 4222), "EVENTS");
+    cli.run_ok(&["node", "replace", "grove", node]);
+    publisher.stop().acknowledged.len() as u64
+}
+
+/// Returns the number of messages that the stream `SCALED` must keep.
+fn change_replica_counts_under_traffic_and_at_the_limit_of_an_account(cli: &LocalForestCliFixture) -> u64 {
     let spec = |replicas: usize, sized: &str| {
         format!(
-            "name: grove\nnodes: 3\naccounts: {{small: {{limits: {{max_file: 10MiB}}, streams: {{SIZED: {{{sized}}}}}}}}}\n\
-             streams: {{EVENTS: {{num_replicas: {replicas}, retention: interest, consumers: {{c: {{}}}}}}}}"
+            "{MIRRORED_SPEC}\n  SCALED: {{num_replicas: {replicas}, retention: interest, consumers: {{c: {{}}}}}}\n\
+             accounts: {{small: {{limits: {{max_file: 10MiB}}, streams: {{SIZED: {{{sized}}}}}}}}}"
         )
     };
     cli.apply_expecting("applied", &spec(1, "max_bytes: 3MiB"), &[]);
     let addresses = cli.addresses("grove", 4222);
     let client = BlockingJetStreamTestClient::connect(&addresses);
-    let publisher = BackgroundPublisher::start(addresses, "EVENTS");
+    let publisher = BackgroundPublisher::start(addresses, "SCALED");
 
     cli.apply_expecting("applied", &spec(3, "max_bytes: 9MiB, num_replicas: 1"), &[]);
 
     // A message can be stored although an election has lost its acknowledgement.
     let acknowledged = publisher.stop().acknowledged.len() as u64;
-    let stored = client.request("STREAM.INFO.EVENTS", &json!({}))["state"]["last_seq"].as_u64().unwrap();
+    let stored = client.request("STREAM.INFO.SCALED", &json!({}))["state"]["last_seq"].as_u64().unwrap();
     assert!(stored >= acknowledged);
-    finish_one(&client, "EVENTS", "c");
-    cli.run_ok(&["node", "restart", "grove"]);
-    cli.run_ok(&["stream", "verify", "grove"]);
-    assert_eq!(messages(&client, "EVENTS"), stored - 1);
-    finish_one(&client, "EVENTS", "c");
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn mirrored_interest_stream_keeps_its_messages_while_its_only_node_is_replaced_under_traffic() {
-    let cli = LocalForestCliFixture::new();
-    let spec = "name: grove\nnodes: 3\nstreams:\n  COPY: {mirror: {name: EVENTS}}\n  \
-                EVENTS: {num_replicas: 1, retention: interest, consumers: {c: {}}}";
-    cli.apply_expecting("applied", spec, &[]);
-    let addresses = cli.addresses("grove", 4222);
-    let client = BlockingJetStreamTestClient::connect(&addresses);
-    let before = client.request("STREAM.INFO.EVENTS", &json!({}));
-    let publisher = BackgroundPublisher::start(addresses, "EVENTS");
-
-    cli.run_ok(&["node", "replace", "grove", before["cluster"]["leader"].as_str().unwrap()]);
-
-    let stored = publisher.stop().acknowledged.len() as u64;
-    cli.run_ok(&["node", "restart", "grove"]);
-    let client = BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
-    assert_eq!(client.request("STREAM.INFO.EVENTS", &json!({}))["config"], before["config"]);
-    assert!(messages(&client, "EVENTS") >= stored);
-    finish_one(&client, "EVENTS", "c");
+    finish_one(&client, "SCALED", "c");
+    stored - 1
 }
 
 /// `FOREST_FIRST_SEED` selects other pairs.

@@ -367,7 +367,7 @@ fn accepting_an_empty_store_closes_a_gap_that_exhausted_messages_hide() {
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn unwanted_message_on_a_new_replica_is_no_loss_of_the_others() {
+fn unwanted_message_on_a_new_replica_and_exhausted_message_that_a_restart_removes_are_no_loss() {
     let cli = plant(nats::server());
     let client = connect(&cli);
     create_stream(&client, "I", 3, json!({"filter_subject": "I.a"}));
@@ -381,7 +381,8 @@ fn unwanted_message_on_a_new_replica_is_no_loss_of_the_others() {
     let (_, doctor) = cli.run(&["doctor", "grove"]);
     let findings = doctor["findings"].as_array().unwrap();
     assert!(findings.iter().all(|finding| finding["reason"] == "server_slow"), "{doctor:#}");
-    cli.run_ok(&["node", "restart", "grove"]);
+
+    exhausted_message_that_a_restart_removes_is_no_loss(&cli);
 
     let client = connect(&cli);
     client.publish_numbered("I.a", 1);
@@ -390,25 +391,23 @@ fn unwanted_message_on_a_new_replica_is_no_loss_of_the_others() {
     }
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn exhausted_message_that_a_restart_removes_is_no_loss() {
-    let cli = plant(nats::server());
-    let client = connect(&cli);
-    create_stream(&client, "I", 3, json!({"max_deliver": 1}));
-    client.publish_numbered("I", 3);
-    let failed = client.fetch_one("I", "c");
+/// Restarts the forest.
+fn exhausted_message_that_a_restart_removes_is_no_loss(cli: &LocalForestCliFixture) {
+    let client = connect(cli);
+    create_stream(client, "EXHAUSTED", 3, json!({"max_deliver": 1}));
+    client.publish_numbered("EXHAUSTED", 3);
+    let failed = client.fetch_one("EXHAUSTED", "c");
     client.run(|_| failed.ack_with(AckKind::Nak(None))).unwrap();
-    assert_eq!(finish_one(&client, "I"), 2);
-    wait_for_counts(&cli, "I", |counts| counts == [2; 3]);
+    assert_eq!(finish_one(client, "EXHAUSTED"), 2);
+    wait_for_counts(cli, "EXHAUSTED", |counts| counts == [2; 3]);
 
     cli.run_ok(&["node", "restart", "grove"]);
 
-    wait_for_counts(&cli, "I", |counts| counts == [1; 3]);
-    let client = connect(&cli);
-    client.publish_numbered("I", 1);
+    wait_for_counts(cli, "EXHAUSTED", |counts| counts == [1; 3]);
+    let client = connect(cli);
+    client.publish_numbered("EXHAUSTED", 1);
     for sequence in [3, 4] {
-        assert_eq!(finish_one(&client, "I"), sequence);
+        assert_eq!(finish_one(client, "EXHAUSTED"), sequence);
     }
 }
 

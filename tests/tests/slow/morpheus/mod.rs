@@ -22,8 +22,6 @@ mod replace;
 mod restart;
 mod rotation;
 mod route_pooling;
-mod route_tls;
-mod scenarios;
 mod server_options;
 mod slow_servers;
 mod stalled_sources;

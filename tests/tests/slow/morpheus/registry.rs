@@ -1,4 +1,4 @@
-//! A local registry that is deleted is restored from the nodes' cached copies.
+//! A local registry that is deleted is restored from the nodes' cached copies, and can then take a second forest.
 
 use std::fs;
 
@@ -29,6 +29,11 @@ impl LocalForestCliFixture {
 fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keeps_its_nodes() {
     let cli = LocalForestCliFixture::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    for node in cli.run_ok(&["status", "grove"])["nodes"].as_array().unwrap() {
+        let meta_group_size = &node["health"]["checks"]["nats:jetstream"][0]["observedValue"];
+        assert_eq!(*meta_group_size, 3, "the meta group should have three members after plant: {node:#}");
+    }
+
     let before = cli.forest_record();
     let agents = cli.processes_without_witness();
     let secrets = cli.state.path().join("morpheus/local/secrets/grove.json");
@@ -55,6 +60,21 @@ fn deleted_registry_is_restored_from_node_caches_and_recreating_the_cluster_keep
     cli.registry_files().iter().for_each(|file| drop(fs::remove_file(file)));
     cli.run_ok(&["node", "repair", "grove"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
-    cli.run_ok(&["teardown", "grove"]);
+
+    two_local_forests_run_independently(&cli);
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
+}
+
+/// Ends with both forests torn down.
+fn two_local_forests_run_independently(cli: &LocalForestCliFixture) {
+    assert_eq!(cli.run_ok(&["status"])["forest_id"], "grove", "the only forest should be the default");
+    cli.run_ok(&["plant", "local", "small", "--name", "wood"]);
+    assert_eq!(cli.run(&["status"]).0, Some(2), "with two forests, status should require a name");
+    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
+    let (code, _) = cli.run(&["status", "grave"]);
+    assert_eq!(code, Some(3));
+    cli.run_ok(&["teardown", "grove"]);
+    cli.wait_until_healthy("wood", 1);
+    cli.run_ok(&["teardown", "wood"]);
+    assert_eq!(cli.processes(), []);
 }

@@ -1,4 +1,4 @@
-//! The rotation of the root CA in a running forest.
+//! The rotation of the root CA in a running forest, whose routes carry no plaintext before or after it.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,8 +7,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
+use forest_basics::secret::Secret;
+use forest_tests::capture::PacketCapture;
 use forest_tests::client::{
     BackgroundPublisher, BlockingJetStreamTestClient, PublishStats, create_stream_with_retry,
+    publish_with_retry,
 };
 use forest_tests::wait::wait_until;
 use forest_tests::{http, signed};
@@ -61,6 +64,19 @@ fn create_streams(client: &BlockingJetStreamTestClient) {
     });
 }
 
+/// Publishes random strings through `first_node` to the streams on the other nodes, and returns the strings.
+fn publish_canaries(first_node: SocketAddr) -> Vec<String> {
+    let canaries: Vec<String> = (0..20).map(|_| Secret::generate().expose().to_owned()).collect();
+    BlockingJetStreamTestClient::connect(&[first_node]).run(async |js| {
+        for canary in &canaries {
+            for subject in ["two.canary", "three.canary"] {
+                publish_with_retry(&js, subject, canary).await;
+            }
+        }
+    });
+    canaries
+}
+
 /// Starts a publisher for each combination of server and stream.
 fn start_publishers(clients: &[SocketAddr]) -> Vec<BackgroundPublisher> {
     let subjects = ["all.new", "one.new", "two.new", "three.new"];
@@ -103,10 +119,16 @@ fn has_chain_to(address: SocketAddr, root: &str) -> bool {
 #[ignore = "slow: make test-slow"]
 fn root_rotation_fails_no_publish_closes_no_route_and_does_not_wait_for_a_node_that_is_off() {
     let cli = LocalForestCliFixture::new();
+    let route_capture = PacketCapture::start(&cli.state.path().join("routes"), &[6222, 6223]);
+    let client_capture = PacketCapture::start(&cli.state.path().join("clients"), &[4222]);
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     let [clients, monitors] = [4222, 8222].map(|port| cli.addresses("grove", port));
     create_streams(&BlockingJetStreamTestClient::connect(&clients));
+    let first_canaries = publish_canaries(clients[0]);
+    // Local client traffic is unencrypted, which proves that a capture can find the strings.
+    assert!(!client_capture.stop_and_search(&first_canaries).is_empty());
+
     let first_root = cli.presented_root().unwrap();
     let certificate = || signed::read_document(&cli.share_dir(), "grove").root.certificate;
     let first_certificate = certificate();
@@ -138,4 +160,8 @@ fn root_rotation_fails_no_publish_closes_no_route_and_does_not_wait_for_a_node_t
     assert_ne!(wait_until("the node has switched too", || cli.presented_root()), second_root);
     let publisher = BackgroundPublisher::start_with_timeout(vec![clients[0]], "three.new", REQUEST_TIMEOUT);
     wait_until("the node stores new messages", || (publisher.acknowledged_count() > 0).then_some(()));
+
+    // The repaired node has opened its routes after a rotation.
+    let canaries = [first_canaries, publish_canaries(clients[0])].concat();
+    assert_eq!(route_capture.stop_and_search(&canaries), [""; 0]);
 }

@@ -29,14 +29,17 @@ const MAX_PAUSE: Duration = Duration::from_millis(700);
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn repair_and_restart_outlast_their_timeout_while_a_replica_is_copied() {
+fn repair_restart_and_replacement_outlast_their_timeout_while_a_replica_is_copied() {
     let cli = LocalForestCliFixture::new();
     // A stream in memory is copied again after each start.
     let client = plant_with_orders(&cli, stream::StorageType::Memory);
 
     repair_and_restart_slowly(&cli, "% copied");
+    assert_orders_flow(&client, MESSAGE_COUNT);
 
-    assert_orders_flow(&client);
+    cli.wait_until_healthy("grove", 3);
+    run_slowly(&cli, &["node", "replace", "grove", SLOW_NODE], "grove-node-4", "% copied");
+    assert_orders_flow(&client, MESSAGE_COUNT + 1);
 }
 
 #[test]
@@ -47,18 +50,7 @@ fn repair_and_restart_outlast_their_timeout_while_a_store_is_loaded() {
 
     repair_and_restart_slowly(&cli, "loading its store");
 
-    assert_orders_flow(&client);
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn replacement_of_a_running_node_shows_the_progress_of_a_slow_copy() {
-    let cli = LocalForestCliFixture::new();
-    let client = plant_with_orders(&cli, stream::StorageType::Memory);
-
-    run_slowly(&cli, &["node", "replace", "grove", "grove-node-3"], "grove-node-4", "% copied");
-
-    assert_orders_flow(&client);
+    assert_orders_flow(&client, MESSAGE_COUNT);
 }
 
 #[test]
@@ -127,9 +119,9 @@ fn plant_with_orders(
     client
 }
 
-fn assert_orders_flow(client: &BlockingJetStreamTestClient) {
+fn assert_orders_flow(client: &BlockingJetStreamTestClient, stored: u64) {
     client.run(async |jetstream| publish_with_retry(&jetstream, "orders.new", "next").await);
-    assert!(orders_message_count(client) > MESSAGE_COUNT);
+    assert!(orders_message_count(client) > stored);
 }
 
 /// Asserts that a repair and a restart of a slow node succeed, and that both show `progress`.

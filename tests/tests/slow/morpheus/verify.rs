@@ -278,8 +278,15 @@ fn flipped_bit_and_truncated_block_are_found_and_repaired_with_consumers_intact(
 
 #[test]
 #[ignore = "slow: make test-slow"]
-fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage() {
+fn short_replicas_are_reported_and_never_copied() {
     let forest = VerifiedForest::plant();
+    short_replica_of_an_interest_stream_is_found_although_it_leads_the_filtered_consumer(&forest);
+    forest.delete_streams(&["events"]);
+    forest.cli.wait_until_healthy("grove", 3);
+    truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage(&forest);
+}
+
+fn truncated_block_is_reported_by_health_and_a_replacement_node_copies_no_damage(forest: &VerifiedForest) {
     let cli = &forest.cli;
     for name in ["flipped", "truncated"] {
         forest.fill(replicated_stream_config(name, 3));
@@ -482,11 +489,10 @@ fn manual_verification_ends_the_warning_about_an_incomplete_scheduled_one(cli: &
     wait_for_value("the warning ends", findings, |text| !text.contains("scheduled_verification_failed"));
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn short_replica_of_an_interest_stream_is_found_although_it_leads_the_filtered_consumer() {
+fn short_replica_of_an_interest_stream_is_found_although_it_leads_the_filtered_consumer(
+    forest: &VerifiedForest,
+) {
     const DAMAGED_NODE: &str = "grove-node-3";
-    let forest = VerifiedForest::plant();
     let read_consumer = || forest.request("CONSUMER.INFO.events.absent", &json!({}));
     let hide_gap = || {
         wait_until("the damaged replica leads the consumer", || {

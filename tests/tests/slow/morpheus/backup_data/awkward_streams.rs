@@ -10,6 +10,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
+use super::expiry::check_permanent_messages;
 use super::{
     cli_with_engine, create_consumer, create_stream, named, plant, read_messages, receive, request,
     stream_info,
@@ -34,6 +35,7 @@ fn awkward_streams_are_restored_on_the_oldest_supported_server() {
 fn check_all(engine: PathBuf) {
     let cli = cli_with_engine(engine);
     let client = plant(&cli, "grove", &["medium"]);
+    check_permanent_messages(&cli, &client);
     check_oversized_messages(&cli, &client);
     check_consumer_positions(&cli, &client);
     check_finished_work_queue(&cli, &client);

@@ -1,18 +1,13 @@
 //! Messages with a TTL or a schedule, which a server removes or fires by itself.
 
-use std::path::PathBuf;
-
 use async_nats::jetstream::message::PublishMessage;
 use forest_tests::client::{BlockingJetStreamTestClient, retry};
 use forest_tests::jetstream_fixture::update_stream;
-use forest_tests::nats;
 use forest_tests::wait::{wait_for_value, wait_until};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use super::{
-    cli_with_engine, create_consumer, create_stream, named, plant, read_messages, request, stream_info,
-};
+use super::{create_consumer, create_stream, named, plant, read_messages, request, stream_info};
 use crate::common::backup::{assert_failure, stored_message_count};
 use crate::common::cli_host::LocalForestCliFixture;
 
@@ -50,39 +45,26 @@ fn assert_restores(
     }
 }
 
-#[test]
-#[ignore = "slow: make test-slow"]
-fn permanent_messages_outlast_a_restore_and_a_restart_on_the_newest_server() {
-    check_permanent_messages(nats::server());
-}
-
-#[test]
-#[ignore = "slow: make test-slow"]
-fn permanent_messages_outlast_a_restore_and_a_restart_on_the_oldest_supported_server() {
-    check_permanent_messages(nats::oldest_supported());
-}
-
-fn check_permanent_messages(engine: PathBuf) {
-    let cli = cli_with_engine(engine);
-    let client = plant(&cli, "grove", &["medium"]);
+/// Permanent messages outlast a restore and a restart. The forest must have three nodes and no streams.
+pub(super) fn check_permanent_messages(cli: &LocalForestCliFixture, client: &BlockingJetStreamTestClient) {
     create_stream(
-        &client,
+        client,
         &json!({"name": "KEPT", "num_replicas": 3, "max_age": 5 * SECOND_NANOS, "allow_msg_ttl": true}),
     );
     for _ in 0..3 {
-        publish(&client, "KEPT", &[("Nats-TTL", "never")]);
-        publish(&client, "KEPT", &[]);
-        publish(&client, "KEPT", &[("Nats-TTL", "4s")]);
+        publish(client, "KEPT", &[("Nats-TTL", "never")]);
+        publish(client, "KEPT", &[]);
+        publish(client, "KEPT", &[("Nats-TTL", "4s")]);
     }
     cli.run_ok(&["backup", "create", "grove"]);
     // Two further lifetimes leave no doubt that the first message has outlived max_age.
     for _ in 0..2 {
-        publish(&client, "KEPT", &[]);
-        wait_for_count(&client, "KEPT", 3);
+        publish(client, "KEPT", &[]);
+        wait_for_count(client, "KEPT", 3);
     }
 
-    assert_restores(&cli, &client, &[("KEPT", 3)]);
-    assert_eq!(stream_info(&client, "KEPT")["config"]["max_age"], 5 * SECOND_NANOS);
+    assert_restores(cli, client, &[("KEPT", 3)]);
+    assert_eq!(stream_info(client, "KEPT")["config"]["max_age"], 5 * SECOND_NANOS);
 
     let restart = ["node", "restart", "grove"];
     let refusal = assert_failure(cli.run(&restart), "data_at_risk");
@@ -91,7 +73,8 @@ fn check_permanent_messages(engine: PathBuf) {
         update_stream(&js, "KEPT", &json!({"subject_delete_marker_ttl": SECOND_NANOS})).await;
     });
     cli.run_ok(&restart);
-    assert_eq!(read_messages(&client, "KEPT").len(), 3);
+    assert_eq!(read_messages(client, "KEPT").len(), 3);
+    request(client, "STREAM.DELETE.KEPT", &json!({}));
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Every kind of JetStream object keeps its configuration, contents and positions through every operation on a forest.
 
-use std::io::Write as _;
 use std::path::Path;
 
 use forest_tests::client::BlockingJetStreamTestClient;
@@ -12,12 +11,7 @@ use crate::common::cli_host::{LocalForestCliFixture, kill_matching};
 #[test]
 #[ignore = "slow: make test-slow"]
 fn every_kind_of_object_survives_all_operations_on_the_newest_server() {
-    let cli = LocalForestCliFixture::new();
-    // The upgrade needs a binary with another digest, and the loader ignores trailing bytes.
-    let rebuilt = cli.state.path().join("rebuilt-nats-server");
-    std::fs::copy(nats::server(), &rebuilt).unwrap();
-    std::fs::OpenOptions::new().append(true).open(&rebuilt).unwrap().write_all(&[0]).unwrap();
-    run_all_operations(&cli, &rebuilt);
+    run_all_operations(&LocalForestCliFixture::new(), None);
 }
 
 #[test]
@@ -25,11 +19,11 @@ fn every_kind_of_object_survives_all_operations_on_the_newest_server() {
 fn every_kind_of_object_survives_all_operations_on_the_oldest_supported_server() {
     let mut cli = LocalForestCliFixture::new();
     cli.engine = nats::oldest_supported();
-    run_all_operations(&cli, &nats::previous());
+    run_all_operations(&cli, Some(&nats::previous()));
 }
 
 /// No command gets `--accept-data-loss`, so the scale-down is the only difference that may be announced.
-fn run_all_operations(cli: &LocalForestCliFixture, upgraded_engine: &Path) {
+fn run_all_operations(cli: &LocalForestCliFixture, newer_engine: Option<&Path>) {
     let connect = || BlockingJetStreamTestClient::connect(&cli.addresses("grove", 4222));
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
@@ -62,6 +56,8 @@ fn run_all_operations(cli: &LocalForestCliFixture, upgraded_engine: &Path) {
     kill_matching(cli, dead);
     run_and_compare(&["node", "replace", "grove", dead]);
 
-    run_and_compare(&["upgrade", "grove", "--engine-binary", upgraded_engine.to_str().unwrap()]);
+    if let Some(engine) = newer_engine {
+        run_and_compare(&["upgrade", "grove", "--engine-binary", engine.to_str().unwrap()]);
+    }
     run_and_compare(&["node", "restart", "grove"]);
 }

@@ -69,7 +69,6 @@ fn replayed_or_deleted_document_does_not_bring_back_a_removed_user() {
     }
     assert_eq!(cli.user_names(), ["app"]);
     cli.wait_until_healthy("grove", 2);
-    cli.run_ok(&["teardown", "grove"]);
 }
 
 #[test]
@@ -225,7 +224,6 @@ fn operator_keys_can_be_added_and_removed_and_root_access_replaces_a_lost_one() 
     set_variable();
     cli.wait_until_healthy("grove", 1);
     cli.run_ok(&["user", "add", "grove", "new"]);
-    cli.run_ok(&["teardown", "grove"]);
 }
 
 #[test]

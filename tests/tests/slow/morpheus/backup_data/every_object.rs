@@ -29,6 +29,7 @@ fn every_kind_of_object_is_restored_on_the_newest_server() {
     let cli = cli_with_engine(nats::server());
     let (original, traffic) = back_up_and_tear_down(&cli, &[]);
     restore_into_three_nodes(&cli, &original, &traffic);
+    cli.run_ok(&["teardown", "three"]);
     restore_into_one_node_and_grow(&cli, &original, &traffic);
 }
 
@@ -100,7 +101,6 @@ fn restore_into_three_nodes(
     cli.run_ok(&["node", "restart", "three"]);
     assert_traffic_is_restored(traffic, &client);
     original.wait_until_matched(&client, "after a restart", is_changed_by_restore);
-    cli.run_ok(&["teardown", "three"]);
 }
 
 fn restore_into_one_node_and_grow(

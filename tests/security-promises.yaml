@@ -32,7 +32,7 @@ Closed routes:
     tests:
       - firewall_drops_untrusted_hosts_and_allows_a_peer_once_it_registers
       - servers_may_start_only_while_the_managed_firewall_filters_their_ports
-      - cloud_firewall_follows_the_forests_servers_and_client_networks
+      - removed_nodes_lose_their_servers_and_storage_box_accounts_unless_they_are_protected
   - claim: >-
       A route between nats-servers needs a valid certificate for a member's route key. The server that dials also
       checks the address in it.
@@ -43,7 +43,7 @@ Closed routes:
   - claim: >-
       Routes between nats-servers are encrypted.
     tests:
-      - route_traffic_contains_no_plaintext_messages
+      - root_rotation_fails_no_publish_closes_no_route_and_does_not_wait_for_a_node_that_is_off
   - claim: >-
       With the tunnel, NimsForest's routes are encrypted, and stop if it fails. A revoked node cannot open one,
       even without a firewall.

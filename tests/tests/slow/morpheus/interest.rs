@@ -394,11 +394,11 @@ fn unwanted_message_on_a_new_replica_and_exhausted_message_that_a_restart_remove
 /// Restarts the forest.
 fn exhausted_message_that_a_restart_removes_is_no_loss(cli: &LocalForestCliFixture) {
     let client = connect(cli);
-    create_stream(client, "EXHAUSTED", 3, json!({"max_deliver": 1}));
+    create_stream(&client, "EXHAUSTED", 3, json!({"max_deliver": 1}));
     client.publish_numbered("EXHAUSTED", 3);
     let failed = client.fetch_one("EXHAUSTED", "c");
     client.run(|_| failed.ack_with(AckKind::Nak(None))).unwrap();
-    assert_eq!(finish_one(client, "EXHAUSTED"), 2);
+    assert_eq!(finish_one(&client, "EXHAUSTED"), 2);
     wait_for_counts(cli, "EXHAUSTED", |counts| counts == [2; 3]);
 
     cli.run_ok(&["node", "restart", "grove"]);
@@ -407,7 +407,7 @@ fn exhausted_message_that_a_restart_removes_is_no_loss(cli: &LocalForestCliFixtu
     let client = connect(cli);
     client.publish_numbered("EXHAUSTED", 1);
     for sequence in [3, 4] {
-        assert_eq!(finish_one(client, "EXHAUSTED"), sequence);
+        assert_eq!(finish_one(&client, "EXHAUSTED"), sequence);
     }
 }
 

@@ -12,10 +12,16 @@ impl Examination<'_> {
     /// Adds a problem if the load balancer differs from the spec, or if a host name bypasses it. Returns a note if it
     /// could not be checked.
     pub(in crate::commands) async fn review_load_balancer(&mut self) -> Option<String> {
-        let document = self.document().filter(|document| document.spec.hetzner.load_balancer)?;
+        let document = self.document()?;
         if self.is_command_running || self.halt().is_some() {
             return None;
         }
+        if !document.spec.hetzner.load_balancer {
+            let undeleted = find_undeleted(document);
+            self.other_problems.extend(undeleted);
+            return None;
+        }
+
         let balancers = self.forest.provider.services.load_balancers.as_deref()?;
         let review = match balancers.review(&self.forest.record, document, None).await {
             Ok(review) => review,
@@ -37,12 +43,27 @@ impl Examination<'_> {
             return None;
         };
 
-        let repair = Remedy::run(document.forest.as_str(), RemedyAction::Repair { accept_data_loss: false });
-        let effect = "requests to the host names can fail";
-        let problem = Problem::new(ProblemSubject::Forest, Reason::LoadBalancer, &message, effect, repair);
+        let problem = repairable_problem(document, &message, "requests to the host names can fail");
         self.other_problems.push(problem);
         None
     }
+}
+
+fn repairable_problem(document: &ForestDocument, message: &str, effect: &str) -> Problem {
+    let repair = Remedy::run(document.forest.as_str(), RemedyAction::Repair { accept_data_loss: false });
+    Problem::new(ProblemSubject::Forest, Reason::LoadBalancer, message, effect, repair)
+}
+
+/// Returns the problem of a forest whose spec has no load balancer, if the command that was to delete it has been cancelled.
+fn find_undeleted(document: &ForestDocument) -> Option<Problem> {
+    if document.load_balancer().addresses.is_empty() || document.unfinished_operations().next().is_some() {
+        return None;
+    }
+    Some(repairable_problem(
+        document,
+        "the spec has no load balancer, but it still exists",
+        "it is still billed",
+    ))
 }
 
 /// Returns a problem for each DNS name that leads elsewhere than to the load balancer.
@@ -70,4 +91,24 @@ async fn find_bypasses(document: &ForestDocument) -> Vec<Problem> {
         ));
     }
     problems
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::signed_document::SignedLoadBalancer;
+
+    use super::*;
+    use crate::plan::tests::model::ModelForest;
+    use crate::record::deployment;
+
+    #[test]
+    fn load_balancer_that_a_cancelled_command_has_not_deleted_is_a_problem() {
+        let mut document = ModelForest::of(1).document;
+        assert!(find_undeleted(&document).is_none());
+
+        let balancer = SignedLoadBalancer { addresses: vec![[192, 0, 2, 1].into()], drained: Vec::new() };
+        deployment::set(&mut document, &balancer);
+
+        assert!(find_undeleted(&document).is_some());
+    }
 }

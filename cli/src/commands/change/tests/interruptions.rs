@@ -162,6 +162,7 @@ impl KilledCommand {
         );
         for forest in &results {
             forest.assert_matches_document();
+            forest.assert_entrance_matches_document();
             assert_eq!(outcome(forest), outcome(&results[0]));
         }
         self
@@ -416,9 +417,12 @@ fn plant_behind_a_load_balancer() {
 fn load_balancer_that_is_turned_on_or_off() {
     for is_on in [true, false] {
         let before = SimulatedForest::default().after(&apply_public_port(2, !is_on));
-        KilledCommand::new(&before, apply_public_port(2, is_on))
-            .assert_resumes_to(&[1, 2])
-            .assert_cancels_cleanly();
+        let command = KilledCommand::new(&before, apply_public_port(2, is_on));
+
+        // A cancellation keeps the signed setting, and `doctor` then advises a repair.
+        command.assert_resumes_to(&[1, 2]).for_each_cancellation(|_, cancelled| {
+            Device::new().repair(cancelled, "").unwrap().assert_entrance_matches_document();
+        });
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct Entrance {
 
 impl SimulatedForest {
     /// Asserts that the load balancer exists, is signed and is published exactly if the spec has one.
-    pub(super) fn assert_entrance_matches_document(&self) {
+    pub(crate) fn assert_entrance_matches_document(&self) {
         let Entrance { load_balancer, published, .. } = self.entrance;
         assert_eq!(load_balancer.is_some(), self.document().spec.hetzner.load_balancer);
         assert_eq!(self.document().load_balancer().addresses, Vec::from_iter(load_balancer));

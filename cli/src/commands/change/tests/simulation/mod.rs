@@ -185,7 +185,6 @@ impl SimulatedForest {
         assert!(active.is_disjoint(&self.departed));
         assert_eq!(active.len(), document.admitted().count(), "exactly the members are admitted");
         assert!(document.server_rollout.is_finished());
-        self.assert_entrance_matches_document();
         assert_eq!(self.loaded_files, document.engine_files);
         assert_eq!(self.loaded_files.get(HARMFUL_FILE), None);
         let signed = deployment::section::<SignedBinaries>(document).unwrap().unwrap();

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::time::{advance, timeout};
 
 use super::planner::{PlacementPlanner, WishExecutor};
 use super::rules::replica_restore::RestoreMembership;
@@ -219,8 +220,10 @@ async fn run_until_rest(forest: ModelForest) -> ModelForest {
         if quiet_rounds == 2 {
             return seen;
         }
-        join_all(requests).await;
-        tokio::time::advance(ROUND).await;
+        timeout(ROUND, join_all(requests))
+            .await
+            .expect("a planner has panicked, or has not finished its steps");
+        advance(ROUND).await;
     }
     panic!("the rules have not come to rest: {:#?}", forest.lock());
 }

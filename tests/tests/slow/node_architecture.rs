@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use forest_basics::binary::Sha256;
+use forest_basics::version::RECOMMENDED_VERSION;
 use forest_tests::cloud::cli_host::{
     OperatorMachineFixture, run_command, stripped_agent_binary, wait_for_output,
 };
@@ -145,6 +146,10 @@ fn cloud_forest_of_another_architecture_gets_its_binaries_and_keeps_that_archite
     let release = InstalledRelease::from_files(cli.home.path());
     let run =
         |line: &str| run_command(cli.command_with_binary(&release.morpheus(), &[]).args(line.split(' ')));
+
+    // morpheus cannot run this file to ask for its version, so it can stand for the release that it would download.
+    let cached = |version: &str| cli.path(&format!(".cache/morpheus/nats-server-{version}-{architecture}"));
+    fs::rename(cached(nats::NEWEST_VERSION), cached(&RECOMMENDED_VERSION.to_string())).unwrap();
 
     run(&format!("plant cloud small --name grove --server-type {server_type} --yes")).assert_exit_code(0);
     run("grow grove --nodes 1 --yes").assert_exit_code(0);

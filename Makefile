@@ -91,7 +91,7 @@ findings: ## check that the scripts in findings/ still reproduce their bugs (FIL
 fmt: ## format the code
 	cargo fmt --all
 
-doc: require-linux prerequisites ## build the API documentation, fail on warnings, and run its examples
+doc: require-linux prerequisites ## build the API documentation of the libraries, fail on warnings, and run its examples
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --all-features --no-deps
 	cargo test --locked --workspace --doc
 

@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn pause_grows_up_to_the_limit_of_its_rule() {
-        let (wish, now) = (Wish::for_leader("HUMUS", "n1", "n2"), Instant::now());
+        let wish = Wish::for_leader("HUMUS", "n1", "n2");
+        let now = Instant::now();
         for (rule, expected) in [
             (Rule::SuspectLeaders, [2, 8, 30, 30, 30, 30]),
             (Rule::OutputLeaders, [2, 8, 32, 128, 512, 1800]),

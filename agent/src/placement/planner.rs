@@ -16,7 +16,7 @@ const STEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Changes the forest.
 pub trait WishExecutor {
-    /// What it keeps between the steps for one set of wishes.
+    /// The state that it keeps between the steps for one set of wishes.
     type Progress: Default;
 
     /// Takes one step for the `wishes`, and returns the outcome of each. The step may be abandoned at any point.

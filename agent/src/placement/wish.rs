@@ -1,4 +1,4 @@
-//! What a rule asks for, and what becomes of it.
+//! The changes that rules ask for, and their outcomes.
 
 use forest_jetstream::mover::ReplicaGoal;
 

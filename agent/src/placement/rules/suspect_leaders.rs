@@ -18,7 +18,7 @@ pub struct SuspectLeaders {
     diverged: BTreeMap<String, InventoryStream>,
     consumers: ConsumerLeaderTracker,
     wants_consumer_leader: bool,
-    /// The same for the previous inventory. A leader reports no backlog just after its election.
+    /// Whether the previous inventory called for one. A leader reports no backlog just after its election.
     wanted_consumer_leader: bool,
 }
 

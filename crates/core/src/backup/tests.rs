@@ -203,8 +203,7 @@ fn retention_keeps_the_last_backup_from_before_a_stream_lost_its_messages() {
 #[test]
 fn backup_that_the_storage_does_not_deliver_leaves_every_search_without_an_answer() {
     type Search = fn(&WritableRepository, &BackupSummary) -> Option<Fault>;
-    let searches: [(&str, Search); 5] = [
-        ("one backup", |backups, _| backups.verified_if_valid(&id(2), &TRUST).err()),
+    let searches: [(&str, Search); 4] = [
         ("missing stream", |backups, _| backups.newest_holding(["GONE".to_owned()].into(), &TRUST).err()),
         ("failed stream", |backups, newest| backups.last_with_failed_streams(newest, &TRUST).err()),
         ("lost messages", |backups, newest| backups.last_before_loss(newest, &TRUST).err()),
@@ -226,6 +225,20 @@ fn backup_that_the_storage_does_not_deliver_leaves_every_search_without_an_answe
         assert!(fault.as_ref().is_some_and(Fault::is_backup_storage_failure), "{name}: {fault:?}");
     }
     assert_eq!(repository.ids().unwrap().len(), 3);
+}
+
+#[test]
+fn manifest_that_the_storage_does_not_deliver_is_not_skipped_as_invalid() {
+    let dir = tempfile::tempdir().unwrap();
+    let repository = repository(dir.path());
+    back_up(&repository, 1);
+    let manifest = repository.display_path(&id(1).manifest_path());
+    fs::remove_file(&manifest).unwrap();
+    assert!(repository.verified_if_valid(&id(1), &TRUST).unwrap().is_none());
+
+    std::os::unix::fs::symlink(&manifest, &manifest).unwrap();
+
+    assert!(repository.verified_if_valid(&id(1), &TRUST).unwrap_err().is_backup_storage_failure());
 }
 
 #[test]

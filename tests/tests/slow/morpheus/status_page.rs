@@ -37,7 +37,7 @@ fn open_page_lists_every_client_and_notices_lost_backup_files_and_a_teardown() {
     page.wait_for(&["verdict pass", ">all streams<"]);
     let repository = cli.run_ok(&["backup", "list", "grove"])["path"].take();
     fs::remove_dir_all(format!("{}/data", repository.as_str().unwrap())).unwrap();
-    page.wait_for(&["verdict warn", "the newest backup is not usable", "files are missing"]);
+    page.wait_for(&["verdict warn", "cannot be restored in full", "files are missing"]);
 
     cli.run_ok(&["teardown", "grove"]);
     page.wait_for(&[">Torn down<"]);

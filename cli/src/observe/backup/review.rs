@@ -31,7 +31,10 @@ pub(crate) fn review_backups(
 ) -> BackupReview {
     try_review(share, forest, schedule).unwrap_or_else(|error| {
         let message = format!("the state of the backups is unknown: {}", sanitize::line(&error.message));
-        if schedule.is_none() {
+        // The diagnosis has a finding already if the nodes' backups fail for the same reason.
+        let nodes_error = schedule.and_then(|schedule| schedule.last_error.as_ref());
+        let is_reported = nodes_error.is_some_and(|failure| failure.reason.known() == Some(error.reason));
+        if schedule.is_none() || is_reported {
             return BackupReview { problems: Vec::new(), notes: vec![message] };
         }
         let remedy = Remedy::manual(forest.as_str(), error.next_step().unwrap_or(error.reason.remedy()));

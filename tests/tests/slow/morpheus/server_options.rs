@@ -118,8 +118,9 @@ fn engine_that_runs_but_is_unusable_and_ingress_server_that_does_not_start_are_r
     let base = "name: grove\nusers: { shop: {} }\nclients: { websocket: true }\n";
     cli.apply_expecting("applied", base, &[]);
     let file = cli.state.path().join("failing.yaml");
-    // The agent needs more subscriptions, and a JWT cookie needs operator mode. Only the timeout detects either.
-    for options in ["max_subscriptions: 1", "websocket: { jwt_cookie: token }"] {
+    // The agent needs more subscriptions, and a JWT cookie needs operator mode. The trial before the rollout leaves
+    // out a value that looks like a path, so only the timeout detects either.
+    for options in ["max_subscriptions: 1", "websocket: { jwt_cookie: /token }"] {
         std::fs::write(&file, format!("{base}server: {{ {options} }}\n")).unwrap();
         let (_, result) = cli.run(&["apply", "-f", file.to_str().unwrap(), "--timeout", "30s"]);
         let message = result["error"]["message"].as_str().unwrap_or_default();

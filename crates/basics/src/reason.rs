@@ -83,7 +83,9 @@ reasons_with_those_of_commands! {
 
     section "Registry";
     /// registry.json does not exist.
-    RegistryMissing = "registry_missing", "create it with `morpheus plant`, or restore it";
+    RegistryMissing = "registry_missing",
+        "if the share had forests, check its mount, and copy registry.json from a node's state directory; \
+         otherwise create it with `morpheus plant`";
     /// registry.json cannot be parsed.
     RegistryCorrupt = "registry_corrupt",
         "wait for the agent to restore the last good copy, which it does once the file has stayed corrupt \
@@ -97,7 +99,8 @@ reasons_with_those_of_commands! {
     RegistryRolledBack = "registry_rolled_back", "wait for the agents to restore the missing data";
     /// The registry or the cluster record holds something that no member has signed, or did so in the last minute. It is
     /// ignored, and the agents remove it.
-    ShareTampered = "share_tampered", "find out who can write to the share, and change its password";
+    ShareTampered = "share_tampered",
+        "find out who can write to the share, and change its password if it has one";
     /// A file on the share or a backup has a format that this build cannot read. The file is
     /// left unchanged, and running servers continue.
     ShareFormat = "share_format", "upgrade forest-agent and morpheus to a version that reads this format";
@@ -620,7 +623,7 @@ reasons_with_those_of_commands! {
     /// A stream has stopped reading a source or the stream that it mirrors, although that stream works.
     StreamSourceStalled = "stream_source_stalled",
         "if the stream has several replicas, run `nats stream cluster step-down STREAM`, after which a work queue \
-         may repeat finished jobs; if it has one, restart its node with `morpheus node restart FOREST NODE`";
+         may repeat or skip jobs; if it has one, restart its node with `morpheus node restart FOREST NODE`";
     /// A restore has kept a stream closed to publishers for 20 seconds. It is still running, or was interrupted.
     StreamClosed = "stream_closed",
         "wait for the restore; if it was interrupted, run `morpheus node repair FOREST`";

@@ -116,7 +116,7 @@ impl Recovery {
             let forest = &record.id;
             let detail = if record.is_signed_member(node.as_str()) {
                 format!(
-                    "its machine has reported no key; once it is back, run the pin command there, and then `morpheus node repair {forest}`"
+                    "its machine has reported no key; unless it was stolen, run the pin command there once it is back, and then `morpheus node repair {forest}`"
                 )
             } else {
                 format!(

@@ -285,7 +285,7 @@ impl StreamProblem {
                 None => manual(reason.remedy()),
             },
             Reason::StreamSourceStalled if facts.replicated => manual(
-                "run `nats stream cluster step-down STREAM`, after which a work queue may repeat finished jobs",
+                "run `nats stream cluster step-down STREAM`, after which a work queue may repeat or skip jobs",
             ),
             Reason::StreamSourceStalled => match self.nodes.as_slice() {
                 [node] => run(RemedyAction::Restart(Some(node.clone()))),

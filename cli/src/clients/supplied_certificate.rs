@@ -19,7 +19,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
+use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore, SignatureScheme};
 use webpki::EndEntityCert;
 
 use self::files::{assemble_chain, read_certificates, read_key, refusal, to_pem};
@@ -216,6 +216,10 @@ fn verify(
     let key =
         PrivateKeyDer::from_pem_slice(key.expose().as_bytes()).map_err(|_| CertificateProblem::NoKey)?;
     let key = provider.key_provider.load_private_key(key).map_err(|_| CertificateProblem::UnsupportedKey)?;
+    // This program supports P-521, but Chrome and the Rust clients that use ring do not.
+    if key.choose_scheme(&[SignatureScheme::ECDSA_NISTP521_SHA512]).is_some() {
+        return Err(CertificateProblem::UnsupportedKey);
+    }
     // Any other error concerns the certificate itself, and is explained below.
     if let Err(rustls::Error::InconsistentKeys(_)) = CertifiedKey::new(chain.clone(), key).keys_match() {
         return Err(CertificateProblem::WrongKey);

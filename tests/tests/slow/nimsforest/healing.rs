@@ -19,7 +19,7 @@ fn killed_nimsforest_restarts_in_a_forest_that_has_just_grown() {
     for _ in 0..round_count(4, 20) {
         nimsforest_starts_on_the_node_from_which_both_others_must_copy_a_stream(&mut forest);
     }
-    first_start_succeeds_although_its_routes_come_up_after_its_first_request(&forest);
+    restart_is_held_until_its_routes_come_up(&forest);
 }
 
 /// A server restarts from the stream assignments in its last meta snapshot. If it held the only replicas and restarts
@@ -71,7 +71,7 @@ fn nimsforest_starts_on_the_node_from_which_both_others_must_copy_a_stream(fores
     forest.assert_no_messages_lost(active, &payments);
 }
 
-fn first_start_succeeds_although_its_routes_come_up_after_its_first_request(forest: &NimsforestFixture) {
+fn restart_is_held_until_its_routes_come_up(forest: &NimsforestFixture) {
     let active = wait_for_active_host(forest, &HOSTS);
     wait_until_replicated(forest, active);
     let node = &forest.nodes[active - 1];
@@ -84,11 +84,15 @@ fn first_start_succeeds_although_its_routes_come_up_after_its_first_request(fore
     let connections = || engine_log(node).matches("Initializing core components").count();
     let earlier_connections = connections();
     let earlier_runs = forest.event_log().runs().len();
+    let waits = || node.log().matches("Wait(MetaGroup)").count();
+    let earlier_waits = waits();
 
     process::signal(node.engine_pid(), Signal::KILL);
-    wait_until("NimsForest sends its first request", || (connections() > earlier_connections).then_some(()));
+    wait_until("the agent waits for the other servers", || (waits() > earlier_waits).then_some(()));
+    assert_eq!(connections(), earlier_connections, "NimsForest was released without routes");
     forest.network.run(active, &["nft", "delete table inet late"]).unwrap();
 
+    let active = wait_for_active_host(forest, &HOSTS);
     let payments = NimsforestLoadPublisher::publish_backlog(&forest.network, active, 20, true);
     forest.assert_no_messages_lost(active, &payments);
     assert_eq!(forest.event_log().runs().len(), earlier_runs + 1);

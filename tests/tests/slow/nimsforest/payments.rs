@@ -146,14 +146,14 @@ fn deletion_of_the_observers_loses_no_payment(forest: &NimsforestFixture) {
 fn kept_partial_start_survives_a_reload_and_receives_only_the_built_in_subjects() {
     // The tree cannot start, because a built-in tree already consumes its subject.
     let forest = forest_with_tree("river.general.chat");
-    // The client port opens only for a partial start that is kept.
-    wait_until("the retries have ended", || {
-        forest.nodes[0].log().contains("proxying clients to NimsForest").then_some(())
+    wait_until("the start has been retried three times", || {
+        (forest.event_log().runs().len() > 3).then_some(())
     });
-    let run_count = forest.event_log().runs().len();
-    assert!(run_count > 3 && !forest.nodes[0].log().contains("stream_on_witness"));
     publish(&forest, &["river.chat", "river.stripe.webhook"], 1);
+    // Only a partial start that is kept gets events.
     forest.wait_for_tasks(1, &[1]);
+    let run_count = forest.event_log().runs().len();
+    assert!(!forest.nodes[0].log().contains("stream_on_witness"));
 
     reload(&forest.nodes[0]);
 

@@ -18,6 +18,13 @@ pub fn reloads_higher_store_limits(version: NatsVersion) -> bool {
     version >= NatsVersion::new(2, 12, 7)
 }
 
+/// Returns whether a server of this version finds the leader of a consumer only by its durable name when it changes the
+/// consumer's replica count. See `findings/nats-server-scales-a-consumer-without-its-leader.sh`.
+#[must_use]
+pub fn needs_durable_name_to_scale(version: NatsVersion) -> bool {
+    version < NatsVersion::new(2, 12, 5)
+}
+
 /// Returns whether a restarted server of this version can acknowledge messages that are then lost, so that it must catch up
 /// with its peers before it accepts clients. See `findings/nats-server-acknowledges-for-a-stream-it-lost.sh`.
 #[must_use]

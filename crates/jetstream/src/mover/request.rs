@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use forest_basics::wait::Poller;
 use forest_core::nats::account::GLOBAL_ACCOUNT;
-use forest_core::nats::monitor::StreamConfig;
+use forest_core::nats::monitor::{ConsumerConfig, RetentionPolicy, StreamConfig};
+use forest_core::nats::quirks;
 use forest_core::streams::replica_count::ReplicaSetting;
 use forest_core::streams::suspended_limits::LimitSuspension;
 use forest_core::streams::{InventoryStream, format_count, format_name_list};
@@ -300,8 +301,36 @@ impl<'a> MoveRequestSender<'a> {
                     return Ok(());
                 }
                 config.set_replica_setting(*setting);
+                if config.durable_name.is_none() && self.needs_durable_name(stream) {
+                    return self.scale_as_durable(&stream.name, name, config).await;
+                }
                 self.nats.send_consumer_config(&stream.name, name, config).await
             }
+        }
+    }
+
+    /// Returns whether a consumer of `stream` must have a durable name while it is scaled. Those of a work queue or an
+    /// interest stream follow their stream instead.
+    fn needs_durable_name(&self, stream: &InventoryStream) -> bool {
+        let has_limits_retention =
+            stream.settings.as_ref().is_some_and(|settings| settings.retention == RetentionPolicy::Limits);
+        let version = self.nats.client().server_info().version.parse();
+        has_limits_retention && version.is_ok_and(quirks::needs_durable_name_to_scale)
+    }
+
+    /// Gives a consumer without a durable name its new `config`, and lends it such a name for the change of its replicas.
+    /// If this is interrupted, the consumer keeps the name, and still expires without a client.
+    async fn scale_as_durable(&self, stream: &str, name: &str, config: ConsumerConfig) -> NatsResult<()> {
+        let durable = ConsumerConfig {
+            durable_name: Some(name.to_owned()),
+            // For a durable consumer, 0 would mean the count of its stream.
+            num_replicas: config.num_replicas.max(1),
+            ..config.clone()
+        };
+        match self.nats.send_consumer_config(stream, name, durable).await {
+            Err(refusal) if matches!(refusal.cause, NatsRequestErrorCause::Api(_)) => Err(refusal),
+            // A request can take effect without a response, so the name is always taken back.
+            _ => self.nats.send_consumer_config(stream, name, config).await,
         }
     }
 

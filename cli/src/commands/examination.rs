@@ -124,11 +124,8 @@ impl<'a> Examination<'a> {
     /// Asks the agents to read the streams again if they report a problem or a doubt, which may just have ended, or if
     /// the caller `needs_all_names` and the health reports have only the first.
     pub(super) async fn confirm_stream_problems(&mut self, needs_all_names: bool) {
-        let has_problem = self.streams.as_ref().is_some_and(|health| {
-            // Just after a growth, only one inventory may have shown that replicas are missing.
-            health.unconfirmed.contains(&Reason::StreamUnderReplicated.into())
-                || health.problems.iter().any(|problem| !problem.is_notice())
-        });
+        let has_problem =
+            self.streams.iter().flat_map(|health| &health.problems).any(|problem| !problem.is_notice());
         if needs_all_names && self.lacks_names() {
             self.streams = fresh_stream_health(self.forest.provider.http(), &self.probes).await;
         } else if (has_problem || self.diagnose().is_inconclusive)

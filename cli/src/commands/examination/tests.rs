@@ -622,6 +622,28 @@ fn forest_whose_streams_are_in_doubt_does_not_pass() {
 }
 
 #[test]
+fn inventory_from_before_a_growth_does_not_let_the_forest_pass() {
+    let probes = [1, 2, 3].map(healthy_probe);
+    let statuses = [1, 2, 3].map(|read| {
+        let health = StreamHealthReport { read_nodes: Some(read), ..stream_health(0, Vec::new()) };
+        diagnose(&ForestState { streams: Some(&health), ..state(&probes) }).require_certainty("grove").status
+    });
+    assert_eq!(statuses, [Warn, Warn, HealthStatus::Pass]);
+}
+
+#[test]
+fn replicas_that_only_one_inventory_has_missed_leave_the_streams_in_doubt() {
+    let are_inconclusive = [Reason::StreamUnderReplicated, Reason::ConsumerAhead].map(|reason| {
+        let health = StreamHealthReport { unconfirmed: vec![reason.into()], ..stream_health(0, Vec::new()) };
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        report_mut(&mut probes[0]).jetstream.get_or_insert_default().stream_health = Some(health);
+        let reported = reported_stream_health(&probes);
+        diagnose(&ForestState { streams: reported.as_ref(), ..state(&probes) }).is_inconclusive
+    });
+    assert_eq!(are_inconclusive, [true, false]);
+}
+
+#[test]
 fn forest_passes_during_a_command_only_if_its_streams_are_known_to_work() {
     let probes = [1, 2, 3].map(healthy_probe);
     let diagnose_with = |health: &StreamHealthReport| {

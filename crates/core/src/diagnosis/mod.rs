@@ -49,7 +49,7 @@ pub use state::{ForestState, MachineState, NodeState};
 use forest_basics::reason::{HealthStatus, Reason};
 use forest_basics::sanitize;
 
-use self::outage::{ALL_STREAMS_AVAILABLE, reflects_outages, summarize_streams};
+use self::outage::{ALL_STREAMS_AVAILABLE, predates_growth, reflects_outages, summarize_streams};
 use crate::health::{HealthCheckName, HealthReport};
 use crate::streams::{StreamProblem, format_count};
 
@@ -169,7 +169,10 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         Some(health) => {
             // The inventory can be the first to miss a node that has just died, and the last to miss one that is back.
             let down = state.nodes.iter().filter(|node| state.is_down(node)).count() as u64;
-            reflects_outages(state, health) && health.unread_nodes <= down && !health.settling
+            reflects_outages(state, health)
+                && health.unread_nodes <= down
+                && !predates_growth(state, health)
+                && !health.settling
         }
         None => state.reports().all(|report| report.jetstream.is_none()),
     };

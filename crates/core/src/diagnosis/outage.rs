@@ -15,6 +15,16 @@ pub(super) fn reflects_outages(state: &ForestState<'_>, health: &StreamHealthRep
     health.completeness != InventoryCompleteness::Unknown && health.unread_nodes >= down
 }
 
+/// Returns whether the inventory was taken before some of the working servers had joined. It then cannot show that
+/// streams lack replicas on them.
+pub(super) fn predates_growth(state: &ForestState<'_>, health: &StreamHealthReport) -> bool {
+    let is_working = |node: &&NodeState<'_>| {
+        node.observation.report().is_some() && !state.is_down(node) && !state.is_in_transition(node.name)
+    };
+    let working = state.nodes.iter().filter(is_working).count() as u64;
+    health.read_nodes.is_some_and(|read| read < working)
+}
+
 /// The streams are called available only if an inventory that reflects the outages shows that.
 pub(super) fn summarize_streams(state: &ForestState<'_>) -> String {
     let Some(health) = state.streams.filter(|health| reflects_outages(state, health)) else {

@@ -130,6 +130,7 @@ impl StreamProblemTracker {
         StreamHealthReport {
             streams_without_leader,
             streams_offline,
+            read_nodes: Some(inventory.stores.len() as u64),
             unread_nodes: inventory.unread_nodes.len() as u64,
             completeness: inventory.completeness,
             replicas_behind: replicas.filter(|replica| replica.state == ReplicaState::Behind).count() as u64,

@@ -24,6 +24,9 @@ pub struct StreamHealthReport {
     /// Number of those streams that no server runs.
     #[serde(default)]
     pub streams_offline: u64,
+    /// Number of nodes whose servers responded to the latest inventory, or `null` if the agent does not report it.
+    #[serde(default)]
+    pub read_nodes: Option<u64>,
     /// Number of nodes whose servers did not respond to the latest inventory.
     #[serde(default)]
     pub unread_nodes: u64,

@@ -1,6 +1,7 @@
 //! The steps in which a power loss keeps a consumer's position and loses the end of its stream. They leave the same files
 //! by putting an earlier copy of the stream back.
 
+use std::fs;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -50,7 +51,7 @@ pub(super) fn killed_agent_finishes_advancing(journey: &mut Journey) {
     let (nodes, deliveries) = lose_tasks(journey);
     let forest = &mut journey.forest;
     let mut start = RunningCommand::new(&mut forest.command("node start grove --timeout 5m"));
-    // This reaches the standby server, before it has a meta leader.
+    // This reaches the server of the held NimsForest, before it has a meta leader.
     let client = forest.connect_to(&nodes[0]);
     client.run(async |js| {
         let mut fillers = js.client().subscribe(filler_subject("HUMUS")).await.unwrap();
@@ -58,10 +59,12 @@ pub(super) fn killed_agent_finishes_advancing(journey: &mut Journey) {
         tokio::time::timeout(WAIT_TIMEOUT, fillers.next()).await.unwrap();
         signal(agent, Signal::KILL);
         start.kill();
-        let decomposer = api(&js, "CONSUMER.INFO.HUMUS.decomposer", &json!({})).await.unwrap();
-        assert_eq!(decomposer["paused"], true, "the correction has already ended");
     });
     forest.kill(&nodes[0]);
+    // The client port has closed with the agent, so only the store can show this.
+    let stored = forest.blocks_dir(&nodes[0], "HUMUS").with_file_name("obs/decomposer/meta.inf");
+    let decomposer: Value = serde_json::from_slice(&fs::read(stored).unwrap()).unwrap();
+    assert!(decomposer["pause_until"].is_string(), "the correction has already ended: {decomposer}");
 
     // Unlike a repair, this command leaves the correction to the agent.
     forest.run_ok("node start grove --timeout 5m");

@@ -80,7 +80,7 @@ impl NatsServerDownloader<'_> {
         }
 
         let release = NatsServerReleaseArchive::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
-            .map_err(|err| download_failure(&err, &not_found))?;
+            .map_err(|err| download_failure(&err, version, &not_found))?;
         let url = release.url();
         if self.dry_run {
             self.ui.print_note(&format!("{not_found}. Without --dry-run, morpheus offers to download {url}"));
@@ -99,7 +99,7 @@ impl NatsServerDownloader<'_> {
             })
             .await;
         progress.finish(&label, if result.is_ok() { "checksum verified" } else { "failed" });
-        let binary = result.map_err(|err| download_failure(&err, &not_found))?;
+        let binary = result.map_err(|err| download_failure(&err, version, &not_found))?;
 
         atomic_file::create_private_dir(&cache)?;
         // The check may execute the binary, so it needs a file, but not yet under the name that later runs look for.
@@ -138,7 +138,7 @@ async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result
     server_version::require_supported_contents(source, &contents)
 }
 
-fn download_failure(err: &NatsReleaseDownloadError, not_found: &CliError) -> CliError {
+fn download_failure(err: &NatsReleaseDownloadError, version: NatsVersion, not_found: &CliError) -> CliError {
     let reason = match err {
         NatsReleaseDownloadError::InvalidBaseUrl => {
             return CliError::new(Reason::ConfigInvalid, err.to_string());
@@ -157,6 +157,7 @@ fn download_failure(err: &NatsReleaseDownloadError, not_found: &CliError) -> Cli
         return CliError::new(reason, message).with_next(next);
     }
 
-    let next = format!("try again, set {BASE_URL_VARIABLE} to a mirror, or put a nats-server in PATH");
+    let next =
+        format!("try again, set {BASE_URL_VARIABLE} to a mirror, or put nats-server {version} in PATH");
     CliError::new(reason, message).with_next(next)
 }

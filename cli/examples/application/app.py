@@ -55,6 +55,11 @@ asyncio.constants.SSL_SHUTDOWN_TIMEOUT = 1
 logging.getLogger("asyncio").addFilter(lambda record: "true from eof_received()" not in record.getMessage())
 
 
+async def report_error(error):
+    """Prints one line. By default, nats-py prints a traceback for every server that it cannot reach."""
+    print(f"the client reports {type(error).__name__}: {error}", file=sys.stderr)
+
+
 async def connect(servers=SERVERS, **options):
     return await nats.connect(
         servers,
@@ -74,6 +79,7 @@ async def connect(servers=SERVERS, **options):
         max_outstanding_pings=2,
         max_reconnect_attempts=-1,
         reconnect_time_wait=0.5,
+        error_cb=report_error,
         **options,
     )
 

@@ -128,6 +128,10 @@ pub(super) fn nimsforest_without_its_agent_never_works_beside_another(journey: &
         let releases = count_releases();
         let waits = count_waits();
 
+        if signal == "KILL" {
+            // An agent that is restarted at once adopts its NimsForest and keeps the lease.
+            forest.run_on(&active, "rm /run/units/forest-agent.wanted");
+        }
         forest.run_on(&active, &format!("kill -{signal} {agent}"));
         wait_until("a successor waits for the consumer", || (count_waits() > waits).then_some(()));
 

@@ -149,7 +149,7 @@ pub(super) fn first_user_brings_a_nats_server(journey: &mut Journey) {
     let forest = &journey.forest;
     let before = engine_pids(forest);
 
-    let plan = forest.run_ok("user add grove reader --timeout 5m");
+    let plan = forest.run_ok("user add grove reader");
 
     assert!(plan["notes"].to_string().contains("`users` need it as their ingress server"), "{plan:#}");
     assert!(forest.nodes().iter().all(|node| forest.health(node)["binaries"]["standby"].is_string()));

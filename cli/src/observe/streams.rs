@@ -14,10 +14,8 @@ const MAX_INVENTORY_ATTEMPTS: usize = 2;
 
 /// Returns the stream health in the nodes' health reports.
 pub(crate) fn reported_stream_health(probes: &[NodeProbeResult]) -> Option<StreamHealthReport> {
-    let (_, health) = StreamHealthReport::select(probes.iter().filter_map(NodeProbeResult::report))?;
-    // Just after a growth, only one inventory may have shown that replicas are missing. The doubt lasts until the next.
-    let may_lack_replicas = health.unconfirmed.contains(&Reason::StreamUnderReplicated.into());
-    Some(StreamHealthReport { settling: health.settling || may_lack_replicas, ..health.clone() })
+    StreamHealthReport::select(probes.iter().filter_map(NodeProbeResult::report))
+        .map(|(_, health)| health.clone())
 }
 
 /// Returns the stream health in an inventory that starts after this call. If no agent provides one, it returns the

@@ -635,10 +635,8 @@ fn inventory_from_before_a_growth_does_not_let_the_forest_pass() {
 fn replicas_that_only_one_inventory_has_missed_leave_the_streams_in_doubt() {
     let are_inconclusive = [Reason::StreamUnderReplicated, Reason::ConsumerAhead].map(|reason| {
         let health = StreamHealthReport { unconfirmed: vec![reason.into()], ..stream_health(0, Vec::new()) };
-        let mut probes = [1, 2, 3].map(healthy_probe);
-        report_mut(&mut probes[0]).jetstream.get_or_insert_default().stream_health = Some(health);
-        let reported = reported_stream_health(&probes);
-        diagnose(&ForestState { streams: reported.as_ref(), ..state(&probes) }).is_inconclusive
+        let probes = [1, 2, 3].map(healthy_probe);
+        diagnose(&ForestState { streams: Some(&health), ..state(&probes) }).is_inconclusive
     });
     assert_eq!(are_inconclusive, [true, false]);
 }

@@ -169,9 +169,12 @@ pub fn diagnose(state: &ForestState<'_>) -> Diagnosis {
         Some(health) => {
             // The inventory can be the first to miss a node that has just died, and the last to miss one that is back.
             let down = state.nodes.iter().filter(|node| state.is_down(node)).count() as u64;
+            // Just after a growth, only one inventory may have shown that replicas are missing.
+            let may_lack_replicas = health.unconfirmed.contains(&Reason::StreamUnderReplicated.into());
             reflects_outages(state, health)
                 && health.unread_nodes <= down
                 && !predates_growth(state, health)
+                && !may_lack_replicas
                 && !health.settling
         }
         None => state.reports().all(|report| report.jetstream.is_none()),

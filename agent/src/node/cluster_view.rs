@@ -52,6 +52,14 @@ pub struct ProbedClusterState {
     pub foreign_routes: ForeignRoutes,
 }
 
+impl ProbedClusterState {
+    /// Returns the meta leader that has responded, or else the one that the local server reports.
+    #[must_use]
+    pub fn meta_leader(&self) -> Option<&str> {
+        self.meta_group.as_ref().map(|group| group.leader.as_str()).or(self.reported_leader.as_deref())
+    }
+}
+
 /// Endpoint and credentials for system account requests.
 #[derive(Debug, Clone)]
 pub struct SystemAccountEndpoint {

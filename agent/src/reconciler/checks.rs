@@ -423,15 +423,17 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 /// Returns a fault if the server appears healthy but is not a member of the meta group. A leader does not readmit a
 /// server within five minutes of its peer-remove. A server has not finished joining until it can be given replicas.
 fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let group = inputs.observed.cluster.view.meta_group.as_ref()?;
+    let view = &inputs.observed.cluster.view;
+    let leader = view.meta_leader()?;
     let own_id = inputs.settings.node.as_str();
-    let is_member = group.has_member(own_id) && !inputs.observed.cluster.view.is_unannounced;
+    let is_member =
+        !view.is_unannounced && view.meta_group.as_ref().is_none_or(|group| group.has_member(own_id));
     // Only a generated configuration guarantees that the server is named after the node.
     if !EngineProperties::of(inputs.settings).reads_generated_config || is_member {
         return None;
     }
 
-    let message = format!("this node is not yet a member of the meta group led by {}", group.leader);
+    let message = format!("this node is not yet a member of the meta group led by {leader}");
     Some(Fault::new(Reason::NotMember, message).mark_public())
 }
 

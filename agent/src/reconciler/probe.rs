@@ -218,8 +218,8 @@ struct NodeServerProber {
     leader_search: PeerLeaderSearch,
     member_lag: MemberLagTracker,
     stalls: ServerStallMonitor,
-    /// The pid of the engine whose statistics have reached the meta leader.
-    announced_pid: Option<u32>,
+    /// The pid of the engine, and the meta leader that its statistics have reached.
+    announced: Option<(u32, String)>,
 }
 
 impl NodeServerProber {
@@ -235,7 +235,7 @@ impl NodeServerProber {
             denied_inboxes: DeniedInboxTracker::default(),
             message_rate: RateMeter::default(),
             stalls: ServerStallMonitor::default(),
-            announced_pid: None,
+            announced: None,
         })
     }
 
@@ -277,16 +277,24 @@ impl NodeServerProber {
         Some(result)
     }
 
-    /// Makes a new engine eligible for replicas, before the probe reports it as a member. Cancel safe.
+    /// Returns whether the engine has been announced to the present meta leader, or to any while there is none.
+    fn is_announced(&self, view: &ProbedClusterState) -> bool {
+        self.announced.as_ref().is_some_and(|(pid, leader)| {
+            view.responding_pid == Some(*pid) && view.meta_leader().is_none_or(|present| present == leader)
+        })
+    }
+
+    /// Makes the engine eligible for replicas, before the probe reports it as a member. Cancel safe.
     async fn announce_engine(&mut self, node: &str, view: &ProbedClusterState) {
         // Requests to an ingress server time out while it restarts, as it does in an upgrade. That says nothing about this
         // connection, on which the meta leader has just responded, and the next node's turn waits for the announcement.
-        if self.announced_pid != view.responding_pid
+        if !self.is_announced(view)
+            && let Some(pid) = view.responding_pid
             && let Some(group) = view.meta_group.as_ref().filter(|group| group.has_member(node))
             && let Some(nats) = self.system_client.connected_despite_timeouts()
         {
             match announce_server(nats, node, &group.leader, REQUEST_TIMEOUT).await {
-                Ok(()) => self.announced_pid = view.responding_pid,
+                Ok(()) => self.announced = Some((pid, group.leader.clone())),
                 Err(err) => tracing::debug!(%err, "failed to announce the engine to the meta leader"),
             }
         }
@@ -331,8 +339,7 @@ impl NodeServerProber {
         self.stalls.record_probe(started_at.elapsed(), &self.monitor, settings.listen.monitor);
 
         self.announce_engine(settings.node.as_str(), &view).await;
-        view.is_unannounced =
-            EngineProperties::of(settings).has_system_user && self.announced_pid != view.responding_pid;
+        view.is_unannounced = EngineProperties::of(settings).has_system_user && !self.is_announced(&view);
         view.briefly_behind = self.member_lag.briefly_behind(view.meta_group.as_ref(), Instant::now());
         view.foreign_routes = servers.foreign_routes;
 

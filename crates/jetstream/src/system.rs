@@ -179,7 +179,7 @@ pub async fn fetch_server_info(
 /// than the route of the system account.
 ///
 /// # Errors
-/// Fails if the leader has no such route yet, or if a request is refused or times out.
+/// Fails if the leader has no such route yet or has changed, or if a request is refused or times out.
 pub async fn announce_server(
     nats: &NatsClient,
     name: &str,
@@ -205,7 +205,10 @@ pub async fn announce_server(
 
     // The server handles its pings in order, and the leader has one queue for statistics and `JSZ` requests.
     fetch_server_info(nats, name, request_timeout).await?;
-    fetch_meta_group(nats, request_timeout).await.map(drop)
+    match fetch_meta_group(nats, request_timeout).await? {
+        Some(group) if group.leader == leader => Ok(()),
+        _ => Err(nats.request_error(JSZ_SUBJECT, format!("{leader} has not responded as the meta leader"))),
+    }
 }
 
 /// Fetches the routes of the server with the id `server_id`.

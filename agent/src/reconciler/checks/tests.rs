@@ -205,6 +205,21 @@ fn jetstream_health_check_reports_missing_meta_group_membership_and_lagging_memb
 }
 
 #[test]
+fn server_that_knows_a_meta_leader_has_not_joined_until_that_leader_responds() {
+    let reasons = [true, false].map(|is_unannounced| {
+        let mut fixture = HealthCheckFixture::healthy_except(&[]);
+        fixture.observed.cluster.view = Arc::new(ProbedClusterState {
+            reported_leader: Some("grove-node-2".to_owned()),
+            meta_group: None,
+            is_unannounced,
+            ..ProbedClusterState::default()
+        });
+        fixture.status_and_reason(HealthCheckName::NatsJetstream).1
+    });
+    assert_eq!(reasons, [Some(Reason::NotMember), None]);
+}
+
+#[test]
 fn peer_reachability_health_check_reports_the_most_severe_problem_among_peers() {
     let cases = [
         (vec![peer(true, true, None)], None),

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::leader_evacuation::{ServerStop, evacuate_leaders, leads_input};
-use super::{HUMUS, SOIL, fetch_stream};
+use super::{HUMUS, SOIL, fetch_decomposer_info, fetch_stream};
 use crate::config::AgentSettings;
 use crate::context::NodeContext;
 use crate::data::stream_inventory::StreamInventoryGatherer;
@@ -138,7 +138,7 @@ impl<'a> OutputLeaderKeeper<'a> {
 
         let nimsforest = observed.borrow().nimsforest.clone();
         let _pause = nimsforest.queue.pause();
-        let nats = match self.wait_until_idle(&nimsforest.queue).await {
+        let nats = match self.wait_until_idle(&nimsforest.queue, rule).await {
             Ok(nats) => nats,
             Err(err) => {
                 for (_, wish) in &misplaced {
@@ -169,7 +169,7 @@ impl<'a> OutputLeaderKeeper<'a> {
     }
 
     /// Waits until NimsForest has finished what it got from the paused `queue`, and returns the connection to its server.
-    async fn wait_until_idle(&mut self, queue: &EventQueueHandle) -> anyhow::Result<NatsClient> {
+    async fn wait_until_idle(&mut self, queue: &EventQueueHandle, rule: Rule) -> anyhow::Result<NatsClient> {
         let deadline = Instant::now() + IDLE_TIMEOUT;
         let nats = self.connect().await?;
         anyhow::ensure!(queue.wait_for_open_batches(deadline).await, "NimsForest did not become idle");
@@ -177,6 +177,10 @@ impl<'a> OutputLeaderKeeper<'a> {
         if let Err(err) =
             internals::wait_until_idle(&nats, self.context.settings.listen.monitor, deadline).await
         {
+            // A standby stops in any case, and the election that follows would lose more writes than a transfer.
+            if rule != Rule::StoppingStandby {
+                ensure_tasks_are_written(&nats).await?;
+            }
             tracing::info!("NimsForest may still be working while its leaders move: {err:#}");
         }
         Ok(nats)
@@ -240,6 +244,14 @@ async fn announce_stop(settings: &AgentSettings) -> anyhow::Result<()> {
 /// Returns whether the forest is large enough for NimsForest's streams to have replicas on standby nodes.
 pub(super) fn has_replicated_streams(observed: &ObservedNodeState) -> bool {
     observed.share.peers().node_ids().len() >= MIN_NODES_FOR_FAILOVER
+}
+
+/// Fails unless NimsForest has copied every task from `HUMUS` to `KV_SOIL`. It would not repeat a write that meets an election.
+async fn ensure_tasks_are_written(nats: &NatsClient) -> anyhow::Result<()> {
+    let decomposer = hedge_request(|| fetch_decomposer_info(nats)).await?;
+    let is_written = decomposer.is_none_or(|info| info.num_pending == 0 && info.num_ack_pending == 0);
+    anyhow::ensure!(is_written, "NimsForest is still writing tasks to {SOIL}");
+    Ok(())
 }
 
 async fn fetch_output_streams(nats: &NatsClient) -> NatsResult<Vec<StreamStatus>> {

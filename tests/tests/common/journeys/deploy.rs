@@ -475,7 +475,7 @@ fn assert_all_payments_finish(forest: &JourneyForest, publisher: NimsforestLoadP
 pub(super) fn wait_until_in_soil(forest: &JourneyForest, payments: &[u64]) {
     let client = forest.connect();
     let count_missing = || {
-        let finished = payments_in_soil(&client).unwrap_or_default();
+        let finished = payments_in_soil(&client).inspect_err(|err| println!("{err:#}")).unwrap_or_default();
         payments.iter().filter(|number| !finished.contains(number)).count()
     };
     // The backlog is larger on a busy machine, and takes longer there.

@@ -4,6 +4,7 @@
 use forest_agent::testing::nimsforest::{HUMUS, SOIL};
 use forest_tests::client::BlockingJetStreamTestClient;
 use forest_tests::nimsforest::{NimsforestFixture, NimsforestLoadPublisher};
+use forest_tests::wait::wait_until;
 use serde_json::json;
 
 use super::failover::{
@@ -20,6 +21,7 @@ fn leaders_of_the_output_streams_follow_nimsforest() {
     leaders_return_after_an_election_and_waiting_payments_are_delivered(&forest, active);
     every_payment_becomes_a_task_through_restarts_in_a_forest_of_three(&forest);
     fourth_node_gets_their_replicas_when_it_takes_over(&mut forest);
+    leaders_stay_while_tasks_wait_to_be_written(&forest, 4);
 }
 
 fn elect(client: &BlockingJetStreamTestClient, stream: &str, node: &str) {
@@ -56,4 +58,30 @@ fn fourth_node_gets_their_replicas_when_it_takes_over(forest: &mut NimsforestFix
     }
     wait_for_more_acks(&publisher);
     forest.assert_no_messages_lost(active, &publisher.stop());
+}
+
+fn leaders_stay_while_tasks_wait_to_be_written(forest: &NimsforestFixture, active: usize) {
+    let client = forest.client(active);
+    let info = || client.request(&format!("STREAM.INFO.{SOIL}"), &json!({}));
+    let update = format!("STREAM.UPDATE.{SOIL}");
+
+    // A subscriber that never responds takes the place of the stream, so that each write takes seconds.
+    let config = info()["config"].take();
+    let subjects = config["subjects"][0].as_str().unwrap().to_owned();
+    let mut deaf_config = config.clone();
+    deaf_config["subjects"] = json!([subjects.replace('>', "unused")]);
+    let subscriber = client.run(async |js| js.client().subscribe(subjects).await.unwrap());
+    client.request(&update, &deaf_config);
+    drop(NimsforestLoadPublisher::publish_backlog(&forest.network, active, 50, true));
+
+    let standby = info()["cluster"]["replicas"][0]["name"].as_str().unwrap().to_owned();
+    elect(&client, SOIL, &standby);
+
+    let node = &forest.nodes[active - 1];
+    wait_until("the transfer is postponed", || node.log().contains("is still writing tasks").then_some(()));
+    assert_ne!(info()["cluster"]["leader"], node.id.as_str());
+
+    client.run(async |_| drop(subscriber));
+    client.request(&update, &config);
+    wait_until_leading(forest, active);
 }

@@ -115,7 +115,9 @@ pub(super) fn perform(
     let firewall = block_on(remove_firewall_rules(settings, tools.clone()))?;
     report.record("the firewall rules", firewall);
     if may_use_tunnel(settings) {
-        report.record("the tunnel", block_on(TunnelSystem::new(tools).remove())?);
+        let ports: Vec<_> =
+            settings.route_ports().into_iter().chain([settings.listen.monitor.port()]).collect();
+        report.record("the tunnel", block_on(TunnelSystem::new(tools).remove_with_unsent_data(&ports))?);
     }
     if let Some(share) = &settings.share {
         let mountpoint = share.mountpoint.display().to_string();

@@ -87,14 +87,7 @@ impl TunnelSystem {
 
     /// Removes the rules, the device and the routes. Returns whether there was anything to remove.
     pub async fn remove(&self) -> Result<bool, Fault> {
-        // A machine without `ip` has never had a tunnel.
-        if let Err(FirewallToolError::Missing { .. }) = self.tools.run("ip", &["-V"], String::new()).await {
-            return Ok(false);
-        }
-        let routing = self.read_routing().await?;
-        if routing.is_empty() {
-            return Ok(false);
-        }
+        let Some(routing) = self.read_existing_routing().await? else { return Ok(false) };
 
         self.change_rules(routing.rules.iter(), |rule| format!("rule del {rule}")).await?;
         if !routing.sources.is_empty() || matches!(self.read_device().await, Ok(Some(_))) {
@@ -104,6 +97,41 @@ impl TunnelSystem {
             self.run_ip(family, &[format!("route flush table {TABLE}")]).await?;
         }
         Ok(true)
+    }
+
+    /// Removes the tunnel after the servers that used its `ports` have stopped.
+    ///
+    /// The kernel keeps sending the unacknowledged data of a closed connection, and would then do so in plain text.
+    pub async fn remove_with_unsent_data(&self, ports: &[u16]) -> Result<bool, Fault> {
+        if self.read_existing_routing().await?.is_none() {
+            return Ok(false);
+        }
+
+        self.run_ss_on_closing_connections("-HtnK", ports).await?;
+        // `ss -K` also exits with 0 if the kernel cannot close sockets.
+        if !self.run_ss_on_closing_connections("-Htn", ports).await?.is_empty() {
+            let message = "closed routes still hold data, which would be sent in plain text";
+            return Err(Fault::new(Reason::UninstallFailed, message).with_remedy(
+                "run this command again in two minutes, when the kernel has discarded that data",
+            ));
+        }
+        self.remove().await
+    }
+
+    async fn run_ss_on_closing_connections(&self, options: &str, ports: &[u16]) -> Result<String, Fault> {
+        let ends: Vec<_> = ports.iter().map(|port| format!("sport = :{port} or dport = :{port}")).collect();
+        let filter = format!("state fin-wait-1 state closing state last-ack ( {} )", ends.join(" or "));
+        let args: Vec<_> = [options].into_iter().chain(filter.split(' ')).collect();
+        self.tools.run("ss", &args, String::new()).await.map_err(|err| unavailable(format_chain(&err)))
+    }
+
+    /// Returns the routing of the tunnel, or `None` if the machine has none.
+    async fn read_existing_routing(&self) -> Result<Option<ObservedRouting>, Fault> {
+        // A machine without `ip` has never had a tunnel.
+        if let Err(FirewallToolError::Missing { .. }) = self.tools.run("ip", &["-V"], String::new()).await {
+            return Ok(None);
+        }
+        Ok(Some(self.read_routing().await?).filter(|routing| !routing.is_empty()))
     }
 
     /// Creates or adopts the device, and routes into it. Returns its previous state.

@@ -78,6 +78,8 @@ fn assert_locked_out_without_a_firewall(forest: &JourneyForest, revoked: &Journe
         run_on(forest, machine, "pkill -CONT -x forest-agent; forest-agent uninstall");
         let leftovers = "ip -br link | grep forest0; for f in -4 -6; do ip $f rule; ip $f route show table all; done | grep 6222";
         assert_eq!(run_on(forest, machine, leftovers), "");
+        let unsent = run_on(forest, machine, "ss -Htn state fin-wait-1 '( sport 6222 or dport 6222 )'");
+        assert_eq!(unsent, "", "the kernel would send the rest of these routes in plain text");
         assert!(!can_connect(forest, revoked, &nodes[0]), "a route in plain text should get no reply");
     });
 }

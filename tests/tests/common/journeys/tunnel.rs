@@ -75,13 +75,29 @@ fn assert_locked_out_without_a_firewall(forest: &JourneyForest, revoked: &Journe
         assert!(can_connect(forest, &nodes[1], &nodes[0]));
         assert!(!can_connect(forest, revoked, &nodes[0]), "its own tunnel should lead nowhere");
 
+        close_a_route_with_unsent_data(forest, revoked, &nodes[0]);
         run_on(forest, machine, "pkill -CONT -x forest-agent; forest-agent uninstall");
         let leftovers = "ip -br link | grep forest0; for f in -4 -6; do ip $f rule; ip $f route show table all; done | grep 6222";
         assert_eq!(run_on(forest, machine, leftovers), "");
-        let unsent = run_on(forest, machine, "ss -Htn state fin-wait-1 '( sport 6222 or dport 6222 )'");
-        assert_eq!(unsent, "", "the kernel would send the rest of these routes in plain text");
+        assert_eq!(routes_with_unsent_data(forest, revoked), "", "the kernel would send it in plain text");
         assert!(!can_connect(forest, revoked, &nodes[0]), "a route in plain text should get no reply");
     });
+}
+
+/// Leaves what a server leaves if it stops while its peer does not respond. `TCP_REPAIR` connects without a handshake.
+fn close_a_route_with_unsent_data(forest: &JourneyForest, from: &JourneyNode, to: &JourneyNode) {
+    const TCP_REPAIR: u8 = 19;
+    let script = format!(
+        "from socket import *; route = socket(AF_INET6); route.setsockopt(SOL_TCP, {TCP_REPAIR}, 1); \
+         route.connect(('{}', 6222)); route.setsockopt(SOL_TCP, {TCP_REPAIR}, 0); route.send(b'RMSG ')",
+        to.ip
+    );
+    run_on(forest, forest.machine_of(from), &format!("python3 -c \"{script}\""));
+    assert_ne!(routes_with_unsent_data(forest, from), "");
+}
+
+fn routes_with_unsent_data(forest: &JourneyForest, node: &JourneyNode) -> String {
+    run_on(forest, forest.machine_of(node), "ss -Htn state fin-wait-1 '( sport 6222 or dport 6222 )'")
 }
 
 pub(super) fn routes_need_no_agent_and_never_leave_the_tunnel(journey: &mut Journey) {
